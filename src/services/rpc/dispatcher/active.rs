@@ -86,9 +86,9 @@ pub(crate) struct ActiveTerm {
     pub counters: Arc<Counters>,
     /// Rate limiter shared by all assignment streams.
     pub pacer: Pacer,
-    /// Limits each node's revisions of task statuses.
+    /// Limits how often each node may rewrite a task's status without advancing the task's state.
     pub revisions: RateLimiter,
-    /// Limits the changes that each node makes to itself by resuming its session.
+    /// Limits how often each node may change its description or address by resuming its session.
     pub node_changes: RateLimiter,
     /// Limits concurrent registrations.
     pub registration_permits: Arc<Semaphore>,
@@ -100,9 +100,10 @@ pub(crate) struct ActiveTerm {
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
     pub tracker: TaskTracker,
-    /// The end of the time in which a migration makes nodes reconnect.
+    /// The end of the grace period in which nodes reconnect during a migration from or to Docker.
     pub migration_until: Mutex<Option<Instant>>,
-    /// The nodes that have registered with an earlier leader since this manager's cold start.
+    /// The nodes that have registered with an earlier leader since the whole cluster restarted.
+    /// They have finished booting, and so get no extra grace period for that.
     booted_nodes: HashSet<String>,
     pub(super) rush: Mutex<Rush>,
     /// This manager's node ID.
@@ -123,12 +124,14 @@ impl ActiveTerm {
         let (loaded, events) = read_and_watch(&term.store, &term.cluster_id);
         let (cluster, nodes) = loaded.context("cannot read cluster and nodes")?;
         let cluster = cluster.with_context(|| format!("cluster {} not found", term.cluster_id))?;
+
         let registry = Arc::new(Mutex::new(Registry::default()));
         let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
         let booted = nodes
             .iter()
             .filter(|node| settings.cold_start.has_registered(node));
         let booted_nodes = booted.map(|node| node.id.clone()).collect();
+
         let active = ActiveTerm {
             store: term.store.clone(),
             assignment_loads: BlockingQueue::new(processors().div_ceil(2)),
@@ -163,6 +166,7 @@ impl ActiveTerm {
         start_serving: impl FnOnce(),
     ) -> anyhow::Result<()> {
         self.fill_registry(&nodes);
+
         let mut tasks = JoinSet::new();
         let active = Arc::clone(self);
         tasks.spawn(async move {
@@ -174,12 +178,16 @@ impl ActiveTerm {
 
         let serve = async {
             self.mark_nodes_unknown(nodes).await;
+
+            // That write may have been slow, and no node could register meanwhile, so start the
+            // nodes' deadlines only now.
             let deadline = self.reconnect_deadline();
             self.registry.lock().extend_deadlines(deadline);
             *self.rush.lock() = Rush::new(Instant::now(), registration_time(&self.store));
             start_serving();
             tokio::try_join!(self.run_timers(), self.watch_manager_hosts()).map(drop)
         };
+
         let result = tokio::select! {
             biased;
             () = self.cancel.cancelled() => Ok(()),
@@ -237,6 +245,7 @@ impl ActiveTerm {
                 } else {
                     registry.add_unknown(&node.id, deadline);
                 }
+
                 if let Some(duplicate) = Duplicate::of(node) {
                     registry.add_duplicate(&node.id, duplicate, now);
                 }
@@ -262,11 +271,12 @@ impl ActiveTerm {
             let update = NodeUpdate::new(NodeState::Unknown, MESSAGE_UNKNOWN);
             acks.push(self.writer.update_node_with_ack(&node.id, update));
         }
+
         // Errors for nodes removed in the meantime are irrelevant.
         join_all(acks).await;
     }
 
-    /// Applies cluster updates, and the removal or retirement of nodes.
+    /// Applies cluster updates, and ends the sessions of nodes that are removed or retired.
     async fn watch_store(&self, mut events: Subscription) -> anyhow::Result<()> {
         loop {
             match events.recv().await {
@@ -310,6 +320,7 @@ impl ActiveTerm {
         if let Some(cluster) = cluster {
             self.set_cluster_info(&cluster);
         }
+
         let present: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
         // A node may have joined and registered since `nodes` was read. Before removing a node
         // from the registry, look it up in the store again, with the registry locked.
@@ -338,6 +349,7 @@ impl ActiveTerm {
                 () = tokio::time::sleep_until(wake) => {}
                 () = self.reset_timer.notified() => continue,
             }
+
             let overslept = wake.elapsed();
             if overslept > period {
                 warn!(
@@ -352,18 +364,23 @@ impl ActiveTerm {
                 };
                 self.registry.lock().extend_deadlines(deadline);
             }
-            // A leader outlasts a failure of its own link for longer than a node's deadline. If it
+
+            // A leader whose own link fails stays leader for longer than a node's deadline. If it
             // marked the nodes down meanwhile, those writes could commit when the link returns.
             if self.settings.is_cut_off() {
                 let deadline = self.reconnect_deadline();
                 self.registry.lock().extend_deadlines(deadline);
             }
-            // The rush may have been prolonged since the deadlines were set.
+
+            // Continuing registrations may have extended the reconnect window since the deadlines
+            // were set.
             if Instant::now() < self.rush.lock().end() {
                 let deadline = self.heartbeat_deadline(period);
                 self.registry.lock().extend_deadlines(deadline);
             }
+
             self.handle_deadlines();
+
             // Look for late nodes only if the timer was on time. After a stall, their heartbeats
             // may be waiting to be processed.
             if overslept < period / 5 {
@@ -378,6 +395,7 @@ impl ActiveTerm {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
         let period = period_in_use.update(configured, now);
+
         // The deadline is 2.7 to 3.3 periods after the last heartbeat, depending on the jitter. If
         // at most 1.2 periods remain, the node has been silent for at least 1.5.
         let limit = now + period * 6 / 5;
@@ -395,7 +413,8 @@ impl ActiveTerm {
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
-    /// Collects the facts that may extend a node's deadline. They are read only once it has passed.
+    /// Collects the facts that may extend a node's heartbeat deadline. This reads the store, so it
+    /// is not done for nodes whose heartbeats arrive on time.
     fn facts(&self, registry: &Registry, node_id: &str, since: Since) -> NodeFacts {
         let period = self.cluster_info.borrow().heartbeat_period;
         let node = self.store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
@@ -403,6 +422,7 @@ impl ActiveTerm {
         let is_lost = node.is_some_and(|node| self.settings.cold_start.is_lost(&node));
         let may_be_booting =
             !is_lost && registry.is_absent(node_id) && !self.booted_nodes.contains(node_id);
+
         NodeFacts {
             since,
             period,
@@ -411,24 +431,26 @@ impl ActiveTerm {
             was_turned_away: registry.was_turned_away(node_id),
             labelled_grace: labelled_grace.min(self.settings.orphan_tasks_after),
             migration_until: *self.migration_until.lock(),
-            cold_start_at: self
-                .settings
-                .cold_start
-                .elected_at()
-                .filter(|_| may_be_booting),
+            cold_start_at: if may_be_booting {
+                self.settings.cold_start.elected_at()
+            } else {
+                None
+            },
         }
     }
 
-    /// Ends the grace of paired Engines whose hosts have failed.
+    /// Detects dead manager hosts, so that the Docker Engines on them are marked down sooner.
     ///
     /// A node gets extra time after an election or the failure of a follower, because it may be
-    /// looking for another manager. An Engine that has died with its manager is not.
+    /// looking for another manager. For an Engine whose host has died, that would only delay the
+    /// replacement of its tasks.
     async fn watch_manager_hosts(&self) -> anyhow::Result<()> {
         let mut changes = self.managers.clone();
         loop {
-            // The only manager has no other host to watch.
+            // With a single manager, there is no other host to watch.
             let _ = changes.wait_for(|managers| managers.len() > 1).await;
             tokio::time::sleep(self.jittered_period() / 10).await;
+
             let serving_at = self.rush.lock().end();
             let managers = self.managers.borrow().clone();
             let peers = managers.iter().map(WeightedPeer::peer);
@@ -444,6 +466,7 @@ impl ActiveTerm {
         let Some(engine_id) = node.as_deref().and_then(pair::engine_id) else {
             return;
         };
+
         let is_suspect = |registry: &Registry| {
             let now = Instant::now();
             let since = if registry.is_overdue(engine_id) {
@@ -459,12 +482,14 @@ impl ActiveTerm {
             };
             registry.is_missing(&manager.node_id) && deadline(&if_dead).0 <= now
         };
+
         let should_probe = is_suspect(&self.registry.lock());
         if should_probe
             && (self.settings.is_host_dead)(manager.addr.clone()).await
             && !self.settings.is_cut_off()
         {
             self.with_registry(|registry| {
+                // The probe takes seconds, during which the Engine may have reconnected.
                 if is_suspect(registry) {
                     info!(addr = manager.addr, "manager and its Engine do not answer");
                     registry.end_grace(engine_id, Instant::now());
@@ -473,8 +498,8 @@ impl ActiveTerm {
         }
     }
 
-    /// Grants extra time to the nodes whose deadline has passed, or marks them down, or orphans
-    /// their tasks.
+    /// Handles the expired deadlines. A silent node gets a grace period if one applies, and is
+    /// otherwise marked down. A node that has been down for too long has its tasks orphaned.
     fn handle_deadlines(&self) {
         let expiries = self.with_registry(|registry| {
             let now = Instant::now();
@@ -484,6 +509,7 @@ impl ActiveTerm {
             for node_id in registry.grant_extra_grace(now, extended) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
+
             let expiries = registry.expire(now, self.settings.orphan_tasks_after);
             for expiry in &expiries {
                 if let Expiry::HeartbeatTimeout { node_id, message } = expiry {
@@ -492,6 +518,7 @@ impl ActiveTerm {
             }
             expiries
         });
+
         for expiry in expiries {
             match expiry {
                 Expiry::HeartbeatTimeout { node_id, message } => {

@@ -10,8 +10,9 @@
 //! configs. Each is sent with the first task that uses it and removed with the last. The values of
 //! secrets that come from a driver plugin are fetched just before sending.
 //!
-//! A [volume](volumes) is sent by its publish status, with its secrets. A task is *held* until its
-//! volumes have been sent or it is told to stop, since an Engine waits for them in a busy loop.
+//! A [cluster volume](volumes) is sent, with its secrets, once it is published on the node. A task
+//! is held back until its volumes have been sent or it is told to stop, because an Engine waits for
+//! missing volumes in a busy loop.
 //! Changes to a task wait while [its networks are prepared](AssignmentSet::withheld_until).
 //!
 //! A task is sent with the newest registry credential, and with its [`variables`] filled in. Neither
@@ -63,7 +64,7 @@ use crate::storage::{
 pub(crate) trait DependencySource {
     /// Returns the credential that replaces the one in the task's spec, if any.
     fn credential(&self, task: &Task) -> Result<Option<String>, StoreError>;
-    /// Returns the environment that replaces the one in the spec of a task with lookups.
+    /// Returns the task's environment with its templates, such as `{{secret "db"}}`, expanded.
     fn environment(&self, task: &Task) -> Result<Vec<String>, StoreError>;
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
     fn config(&self, id: &str) -> Result<Option<Arc<Config>>, StoreError>;
@@ -144,7 +145,8 @@ pub(crate) struct AssignmentSet {
     volumes: BTreeMap<Arc<str>, SentVolume>,
     /// The tasks that wait for their volumes, by ID.
     held: BTreeMap<String, Arc<Task>>,
-    /// The tasks whose changes wait for their networks, and the end of that wait, by ID.
+    /// The tasks whose changes are delayed while their node attaches to their networks, by ID, each
+    /// with the end of the delay.
     withheld: BTreeMap<String, (Instant, Arc<Task>)>,
     /// For each secret or config, the IDs of the tasks and volumes that use it.
     users: HashMap<Key, HashSet<Arc<str>>>,
@@ -152,8 +154,9 @@ pub(crate) struct AssignmentSet {
     /// Sequence number of the last message.
     sequence: u64,
     gate: Gate,
-    /// The names of the node's [awaited] volumes. The rules of a slot give no node to a task that
-    /// mounts one, but the backup may have had such a task on this node already.
+    /// The names of the node's local volumes whose data is still [missing](awaited) after a restore.
+    /// Tasks that mount them are not sent. No new task is scheduled onto such a volume, but the
+    /// backup may already have had one on this node.
     awaited_volumes: BTreeSet<String>,
 }
 
@@ -169,26 +172,42 @@ impl AssignmentSet {
         if state < TaskState::Assigned as i32 || awaited::would_mount(task, &self.awaited_volumes) {
             return Ok(false);
         }
+
         if self.must_hold(task) {
             self.held.insert(task.id.clone(), Arc::clone(task));
             return Ok(false);
         }
         self.held.remove(&task.id);
+
         if let Some(end) = self.withheld_until(task) {
             self.withheld
                 .insert(task.id.clone(), (end, Arc::clone(task)));
             return Ok(false);
         }
         self.withheld.remove(&task.id);
+
+        self.queue_task(task, source)
+    }
+
+    /// Queues a task if the agent needs this version of it, and adds or removes the task's secrets
+    /// and configs. Returns whether anything was queued.
+    fn queue_task(
+        &mut self,
+        task: &Arc<Task>,
+        source: &impl DependencySource,
+    ) -> Result<bool, StoreError> {
+        let state = task.status().state;
         let mut shown = without_internal_labels(task.clone());
         let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
         let needs_dependencies = state <= TaskState::Running as i32;
+
         let (id, sent) = self.tasks.remove_entry(task.id.as_str()).unzip();
         let id = id.unwrap_or_else(|| task.id.as_str().into());
         let is_new = sent.is_none();
         let mut sent = sent.unwrap_or_default();
         let changed = is_new || sent.fingerprint != fingerprint;
+
         // Agents do not need status changes, which they reported themselves. `ASSIGNED` is the
         // exception: the scheduler sets it.
         let resend = changed || state == TaskState::Assigned as i32;
@@ -206,7 +225,8 @@ impl AssignmentSet {
                 }
                 encoded = shown.encode_to_vec();
             }
-            // The complete set is not rate-limited.
+
+            // The first message is sent at once, so its tasks need not be kept in compact form.
             let pending = if self.sequence == 0 || self.pending.len() < DECODED_CHANGES_MAX {
                 PendingChange::Task(shown)
             } else {
@@ -214,6 +234,7 @@ impl AssignmentSet {
             };
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
+
         if changed {
             sent.fingerprint = fingerprint;
             if task.desired_state >= READY {
@@ -225,6 +246,8 @@ impl AssignmentSet {
                 self.acquire(&id, &sent.dependencies, source)?;
             }
         }
+
+        // A terminated task no longer needs its secrets and configs on the node.
         let released = !needs_dependencies && !is_new && self.release(&id, &sent.dependencies);
         self.tasks.insert(id, sent);
         Ok(resend || released)
@@ -246,12 +269,14 @@ impl AssignmentSet {
     /// networks, or `None` if it is not waiting.
     ///
     /// Any change to the task interrupts that wait, and an Engine then rejects the task with "node
-    /// is missing network attachments". So only a stop is sent at once. But a start must not wait for
-    /// the whole pull: the only manager may have been drained for a reboot, and be gone by then.
+    /// is missing network attachments". So only a stop is sent at once. The delay is bounded,
+    /// because a start must not wait for the whole image pull: the only manager may have been
+    /// drained for a reboot, and be gone by then.
     fn withheld_until(&self, task: &Task) -> Option<Instant> {
         if task.status().state >= READY || task.networks.is_empty() || !is_runnable(task) {
             return None;
         }
+
         let (id, sent) = self.tasks.get_key_value(task.id.as_str())?;
         let is_queued = self.pending.contains_key(&(Kind::Task, Arc::clone(id)));
         let end = sent.prepares_since? + ATTACHMENT_TIME;
@@ -270,11 +295,13 @@ impl AssignmentSet {
         let Some((step, mut assignment)) = volumes::assignment(volume, node, can_unmount) else {
             return Ok(self.forget_volume(&volume.id));
         };
+
         for listed in &mut assignment.secrets {
             if let Some(current) = current_secret(view, &listed.secret)? {
                 listed.secret.clone_from(&current.id);
             }
         }
+
         let id: Arc<str> = volume.id.as_str().into();
         let is_current = self.volumes.get(&id).is_some_and(|sent| match step {
             Step::Publish => {
@@ -287,6 +314,7 @@ impl AssignmentSet {
         if is_current {
             return Ok(false);
         }
+
         let sent = SentVolume { step, assignment };
         let dependencies = sent.dependencies();
         self.acquire(&id, &dependencies, view)?;
@@ -295,6 +323,7 @@ impl AssignmentSet {
         if let Some(previous) = self.volumes.insert(Arc::clone(&id), sent) {
             self.release(&id, &(&previous.dependencies() - &dependencies));
         }
+
         let ready = self.held.values().filter(|task| !self.must_hold(task));
         for task in ready.cloned().collect::<Vec<_>>() {
             self.update(&task, view)?;
@@ -312,7 +341,8 @@ impl AssignmentSet {
         self.release(&id, &sent.dependencies())
     }
 
-    /// Queues the second removal of a volume whose first has been sent. Returns whether it did.
+    /// Queues the message that makes the agent unstage a volume, provided that the message to
+    /// unpublish it has been sent. Returns whether it was queued.
     fn unstage_volume(&mut self, id: &str) -> bool {
         let key = (Kind::Volume, Arc::from(id));
         match self.volumes.get_mut(id) {
@@ -325,7 +355,7 @@ impl AssignmentSet {
         }
     }
 
-    /// Returns true if the next message has the first removal of a volume.
+    /// Returns true if the next message tells the agent to unpublish this volume.
     fn will_unpublish(&self, id: &str) -> bool {
         let pending = self.pending.get(&(Kind::Volume, Arc::from(id)));
         matches!(pending, Some(PendingChange::Volume(Step::Unpublish, _)))
@@ -333,8 +363,9 @@ impl AssignmentSet {
 
     /// Replaces the set's volumes with those of the node in `view`, and queues the differences.
     fn resync_volumes(&mut self, view: &ReadTx, node_id: &str) -> Result<(), StoreError> {
-        // The tasks are read again next.
+        // The caller resyncs the tasks next, which holds back again those that lack a volume.
         self.held.clear();
+
         let mut missing: BTreeSet<Arc<str>> = self.volumes.keys().cloned().collect();
         view.try_each(By::All, |volume: Arc<Volume>| {
             if status(&volume, node_id).is_some()
@@ -345,6 +376,7 @@ impl AssignmentSet {
             }
             Ok::<(), StoreError>(())
         })?;
+
         for id in missing {
             self.forget_volume(&id);
         }
@@ -358,6 +390,7 @@ impl AssignmentSet {
         let Some((id, sent)) = self.tasks.remove_entry(task_id) else {
             return false;
         };
+
         self.release(&id, &sent.dependencies);
         self.pending.insert((Kind::Task, id), PendingChange::Remove);
         true
@@ -374,6 +407,7 @@ impl AssignmentSet {
         for id in removed_ids.cloned().collect::<Vec<_>>() {
             self.remove(&id);
         }
+
         for task in tasks {
             self.update(task, source)?;
         }
@@ -387,11 +421,13 @@ impl AssignmentSet {
             previous => (MessageType::Incremental, previous.to_string()),
         };
         self.sequence += 1;
+
         let mut changes = Vec::with_capacity(self.pending.len());
         for (key, pending) in std::mem::take(&mut self.pending) {
             changes.push(to_wire_change(key, pending)?);
         }
         changes.iter_mut().for_each(presence::fill_assignment);
+
         Ok(AssignmentsMessage {
             r#type: kind as i32,
             applies_to,
@@ -467,6 +503,7 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
         };
         keys.insert((kind, Arc::from(reference.resource_id.as_str())));
     }
+
     for secret in &spec.container().secrets {
         keys.insert((Kind::Secret, secret.secret_id.as_str().into()));
     }
@@ -480,6 +517,7 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
 pub(crate) fn fingerprint(encoded_task: &[u8]) -> Fingerprint {
     const META_FIELD: u32 = 2;
     const STATUS_FIELD: u32 = 9;
+
     let mut content = Vec::with_capacity(encoded_task.len());
     let mut rest = encoded_task;
     while let field_start @ [_, ..] = rest
@@ -503,6 +541,7 @@ fn to_wire_change(
         }
         _ => AssignmentAction::Update,
     };
+
     let item = match pending {
         PendingChange::Task(task) => Item::Task(Arc::unwrap_or_clone(task)),
         PendingChange::EncodedTask(encoded) => Item::Task(Task::decode(encoded.as_slice())?),
@@ -516,6 +555,7 @@ fn to_wire_change(
         }
         PendingChange::Remove => id_only_item(kind, id.to_string()),
     };
+
     Ok(AssignmentChange {
         assignment: Some(Assignment { item: Some(item) }),
         action: action as i32,
@@ -555,6 +595,7 @@ pub(crate) async fn start(
         unpublished: session.unpublished.clone(),
         active: Arc::clone(active),
     };
+
     let (feed_sender, feed) = feed();
     active.tracker.spawn(async move {
         let error = tokio::select! {
@@ -590,6 +631,7 @@ impl AssignmentStream {
         if self.set.gate != Gate::Closed {
             self.send(feed_sender).await?;
         }
+
         loop {
             let due = self.set.withheld.values().map(|(end, _)| *end).min();
             tokio::select! {
@@ -626,11 +668,15 @@ impl AssignmentStream {
         batch: Result<EventBatch, RecvError>,
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
-        // A restore is rare, so its rules are applied only by reading everything again.
+        // Restores are rare, so handle any change during one by reloading, not incrementally.
         let is_ordinary = |batch: &EventBatch| {
-            let mut changes = batch.changes.iter();
-            self.set.gate == Gate::Open && changes.all(|it| RecordTable::of(&it.object).is_none())
+            self.set.gate == Gate::Open
+                && batch
+                    .changes
+                    .iter()
+                    .all(|change| RecordTable::of(&change.object).is_none())
         };
+
         match batch {
             Ok(batch) if is_ordinary(&batch) => {
                 for change in &batch.changes {
@@ -645,6 +691,7 @@ impl AssignmentStream {
                 // Give up this stream's place in the queue of the shared rate limiter (`Pacer`), so
                 // that other streams do not wait behind it while it reloads.
                 self.batch_timer.reset();
+
                 let set = std::mem::take(&mut self.set);
                 (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
                 let is_first = self.set.sequence == 0 && self.set.gate != Gate::Closed;
@@ -668,6 +715,7 @@ impl AssignmentStream {
                 _ => self.set.forget_volume(&volume.id),
             });
         }
+
         let Some(task) = change.get::<Task>() else {
             return Ok(false);
         };
@@ -683,12 +731,13 @@ impl AssignmentStream {
         }
     }
 
-    /// Queues the removal of the released volumes that have waited for a task to stop. Returns
-    /// whether it did.
+    /// Tells the agent to unmount the volumes that an operator has released from this node, now that
+    /// the task which used them has stopped. Returns whether anything was queued.
     fn unmount_released(&mut self, task: &Task) -> Result<bool, StoreError> {
         if task.volumes.is_empty() || !is_terminal(task) {
             return Ok(false);
         }
+
         let view = self.active.store.view(ReadTx::clone);
         let mut is_queued = false;
         for used in &task.volumes {
@@ -708,20 +757,24 @@ impl AssignmentStream {
         feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
         self.batch_timer.reset();
-        // Only a report on the removal that is sent now can begin the unstaging.
+
+        // Discard earlier confirmations for the volumes that this message unpublishes. Unstaging must
+        // wait for the agent's answer to this message.
         self.unpublished.send_if_modified(|ids| {
             ids.retain(|id| !self.set.will_unpublish(id));
             false
         });
+
         let mut message = self.set.take_message()?;
         let plugins = &self.active.settings.plugins;
         let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
-        // Boxed, so that thousands of idle streams do not each hold space for a plugin call.
+        // Box the future, so that thousands of idle streams do not each hold memory for a plugin call.
         Box::pin(
             self.driver_secrets
                 .resolve(&mut message.changes, users_of, plugins),
         )
         .await;
+
         let mut deferred = if message.r#type() == MessageType::Complete {
             self.shrink_complete_set(&mut message)
         } else {
@@ -734,6 +787,7 @@ impl AssignmentStream {
             if !feed_sender.send(message).await || deferred.is_empty() {
                 return Ok(());
             }
+
             message = self.set.take_message()?;
             message.changes = deferred;
             deferred = split_off_excess(&mut message.changes);
@@ -755,6 +809,7 @@ impl AssignmentStream {
         {
             let node = node.id.as_str();
             warn_limited!(node, node, bytes, "splitting assignments for an old Engine");
+
             let can_wait = |change: &mut AssignmentChange| match item_of(change) {
                 Some(Item::Task(task)) => task.status().state == TaskState::Assigned as i32,
                 _ => true,
@@ -781,47 +836,67 @@ fn split_off_excess(changes: &mut Vec<AssignmentChange>) -> Vec<AssignmentChange
 async fn load(
     active: &ActiveTerm,
     node_id: &str,
-    mut set: AssignmentSet,
+    set: AssignmentSet,
 ) -> Result<(AssignmentSet, Subscription), DispatcherError> {
     let tracked = active.tracker.token();
-    let (store, node_id) = (active.store.clone(), node_id.to_owned());
+    let store = active.store.clone();
+    let node_id = node_id.to_owned();
     let load = active.assignment_loads.run(move || {
         let _tracked = tracked;
-        let interests = [Interest::TaskNode, Interest::VolumeNode].map(|of| of(node_id.clone()));
-        let mut interests = Vec::from(interests);
-        if store.view(|view| restore::concerns(view, &node_id))? {
-            interests.push(Interest::Records(RecordTable::Restore));
-            interests.push(Interest::record::<RestoredNode>(&node_id));
-        }
-        // Volumes become awaited only before a manager serves.
-        if !store
-            .view(|view| awaited::names_on(view, &node_id))?
-            .is_empty()
-        {
-            interests.push(Interest::Records(RecordTable::AwaitedVolume));
-        }
-        let (tx, events) = store.view_and_watch(&interests, ReadTx::clone);
-        set.awaited_volumes = awaited::names_on(&tx, &node_id)?;
-        let restored = tx.get_record::<RestoredNode>(&node_id)?;
-        let phase = restore::phase(&tx)?;
-        set.gate = Gate::of(phase, restored.as_ref());
-        if set.gate == Gate::Closed {
-            return Ok((set, events));
-        }
-        if phase == RestorePhase::Running {
-            set.resync_volumes(&tx, &node_id)?;
-        }
-        let mut tasks = tasks_to_assign(&tx, node_id, &set)?;
-        if set.gate == Gate::StopsOnly {
-            tasks = without_starts(tasks);
-        }
-        let placeholders = restored.iter().flat_map(RestoredNode::placeholder_tasks);
-        tasks.extend(placeholders.map(Arc::new));
-        set.resync(&tasks, &tx)?;
-        Ok((set, events))
+        load_blocking(&store, node_id, set)
     });
+
     let loaded = active.cancel.run_until_cancelled(load).await;
     loaded.unwrap_or(Err(DispatcherError::Stopped))
+}
+
+fn load_blocking(
+    store: &Store,
+    node_id: String,
+    mut set: AssignmentSet,
+) -> Result<(AssignmentSet, Subscription), DispatcherError> {
+    // A restore begins only before a manager serves, so its records need to be watched only if they
+    // already exist.
+    let mut interests = vec![
+        Interest::TaskNode(node_id.clone()),
+        Interest::VolumeNode(node_id.clone()),
+    ];
+    if store.view(|view| restore::concerns(view, &node_id))? {
+        interests.push(Interest::Records(RecordTable::Restore));
+        interests.push(Interest::record::<RestoredNode>(&node_id));
+    }
+
+    if !store
+        .view(|view| awaited::names_on(view, &node_id))?
+        .is_empty()
+    {
+        interests.push(Interest::Records(RecordTable::AwaitedVolume));
+    }
+
+    let (tx, events) = store.view_and_watch(&interests, ReadTx::clone);
+    set.awaited_volumes = awaited::names_on(&tx, &node_id)?;
+    let restored = tx.get_record::<RestoredNode>(&node_id)?;
+    let phase = restore::phase(&tx)?;
+    set.gate = Gate::of(phase, restored.as_ref());
+    if set.gate == Gate::Closed {
+        return Ok((set, events));
+    }
+
+    // Volumes come first, because a task is held back until its volumes have been sent.
+    if phase == RestorePhase::Running {
+        set.resync_volumes(&tx, &node_id)?;
+    }
+    let mut tasks = tasks_to_assign(&tx, node_id, &set)?;
+    if set.gate == Gate::StopsOnly {
+        tasks = without_starts(tasks);
+    }
+
+    // Containers that the backup does not know are sent as tasks that must stop. If they were left
+    // out, the Engine would delete them without reporting when they have stopped.
+    let placeholders = restored.iter().flat_map(RestoredNode::placeholder_tasks);
+    tasks.extend(placeholders.map(Arc::new));
+    set.resync(&tasks, &tx)?;
+    Ok((set, events))
 }
 
 /// Leaves out the tasks that the node has yet to accept, and keeps the others from starting.
@@ -853,6 +928,7 @@ fn tasks_to_assign(
             tasks.push(Arc::clone(task));
             return;
         }
+
         stopped_bytes += task.encoded_len();
         stopped_by_age.insert(
             (task.meta().version().index, task.id.clone()),
@@ -867,6 +943,7 @@ fn tasks_to_assign(
             }
         }
     })?;
+
     tasks.extend(stopped_by_age.into_values());
     Ok(tasks)
 }

@@ -49,6 +49,7 @@ impl Pacer {
     async fn wait(mut self) {
         let permit = self.permits.acquire_owned();
         let permit = Wait::Pacing.measure("assignments", permit).await;
+
         tokio::spawn(async move {
             sleep(PERMIT_HOLD_TIME).await;
             let caught_up = self.reports_backlogged.wait_for(|backlogged| !backlogged);

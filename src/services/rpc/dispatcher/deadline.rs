@@ -14,7 +14,8 @@ use crate::services::model::cluster::GRACE_PERIODS_MIN;
 /// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
 const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 
-/// Extra time for an Engine that is turned away, in which an operator can unlock its manager.
+/// Extra time for an Engine that is refused a session, so that an operator can unlock the manager on
+/// its host.
 const UNLOCK_GRACE: Duration = Duration::from_secs(120);
 
 /// Time from the first election after a cold start in which the other hosts may still be booting.
@@ -37,13 +38,14 @@ pub(super) struct NodeFacts {
     pub period: Duration,
     /// Whether the follower that forwards the node's calls has failed.
     pub has_lost_forwarder: bool,
-    /// Whether the node is a paired Engine that has died with its manager, as a probe shows.
+    /// Whether the node is the Docker Engine on a manager's host, and a probe shows that host dead.
     pub is_host_dead: bool,
-    /// Whether the node waits for its host's locked manager, or for its former session to end.
+    /// Whether the node was refused a session, because its host's manager is locked or because its
+    /// earlier session has yet to end.
     pub was_turned_away: bool,
     /// The value of the node's `heartbeat-grace` label.
     pub labelled_grace: Duration,
-    /// The end of the time in which a migration makes nodes reconnect.
+    /// The end of the grace period in which nodes reconnect during a migration from or to Docker.
     pub migration_until: Option<Instant>,
     /// The first election after a cold start, if the node has not registered since.
     pub cold_start_at: Option<Instant>,
@@ -90,16 +92,23 @@ pub(super) fn deadline(facts: &NodeFacts) -> (Instant, Reason) {
         }
         Since::Overdue(at) => (at, Reason::MissedHeartbeats),
     };
-    let mut latest = match facts.since {
-        // By then, a live Engine has given up its heartbeat to the previous leader.
-        Since::NewLeader(at) if facts.is_host_dead => {
-            let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
-            (at + wait, Reason::DeadHost)
+
+    let mut latest = if facts.is_host_dead {
+        match facts.since {
+            // Wait until a live Engine would have given up its heartbeat to the previous leader.
+            Since::NewLeader(at) => {
+                let wait = (period * GRACE_PERIODS_MIN).max(period + AGENT_TIMEOUT);
+                (at + wait, Reason::DeadHost)
+            }
+            Since::Heartbeat(_) | Since::Overdue(_) => (ordinary, Reason::DeadHost),
         }
-        _ if facts.is_host_dead => (ordinary, Reason::DeadHost),
-        _ if facts.has_lost_forwarder => (ordinary + RECONNECT_TIME, Reason::LostForwarder),
-        _ => (ordinary, reason),
+    } else if facts.has_lost_forwarder {
+        (ordinary + RECONNECT_TIME, Reason::LostForwarder)
+    } else {
+        (ordinary, reason)
     };
+
+    // These extensions apply even to a dead host.
     let mut extend = |until: Instant, reason: Reason| {
         if until > latest.0 {
             latest = (until, reason);

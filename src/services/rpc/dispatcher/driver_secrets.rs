@@ -48,10 +48,12 @@ impl DriverSecrets {
             }
             _ => true,
         });
+
         let mut resolved = Vec::new();
         for (id, secret) in &mut self.0 {
             let users = users_of(id);
             let is_used_by = |task_id: &str| users.is_some_and(|users| users.contains(task_id));
+
             for task_id in secret
                 .tasks_with_own_value
                 .extract_if(.., |task_id| !is_used_by(task_id))
@@ -63,6 +65,7 @@ impl DriverSecrets {
                 };
                 resolved.push(secret_change(AssignmentAction::Remove, removed));
             }
+
             for change in changes.iter() {
                 let Some(Item::Task(task)) = item_of(change) else {
                     continue;
@@ -73,6 +76,7 @@ impl DriverSecrets {
                 {
                     continue;
                 }
+
                 match secret_driver::fetch(plugins, &secret.spec, task).await {
                     Ok(value) => resolved.push(secret.record_delivery(id, &task.id, value)),
                     Err(error) => {
@@ -86,6 +90,7 @@ impl DriverSecrets {
                 }
             }
         }
+
         self.0.retain(|id, _| users_of(id).is_some());
         changes.splice(..0, resolved);
     }
@@ -101,6 +106,7 @@ impl DriverSecret {
             self.shared_value_sent = true;
             id.to_owned()
         };
+
         let spec = Some(SecretSpec {
             data: value.data,
             ..self.spec.clone()

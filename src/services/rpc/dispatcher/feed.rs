@@ -81,6 +81,7 @@ impl<T> Stream for Feed<T> {
         if let Some(message) = ready!(self.queue.poll_recv(cx)) {
             return Poll::Ready(Some(Ok(*message)));
         }
+
         self.ended = true;
         let reason = self.reason.get().unwrap_or(&DispatcherError::Stopped);
         Poll::Ready(Some(Err(reason.clone().into())))

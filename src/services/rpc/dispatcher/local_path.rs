@@ -13,7 +13,8 @@ use crate::api::types::{Node, Peer, WeightedPeer, issuance_status};
 use crate::identity::Caller;
 use crate::services::model::engine_key;
 
-/// Delay before an Engine is turned away. It retries at once, because it has received a message.
+/// Delay before an Engine is redirected to its local manager. The redirect is a session message, so
+/// the Engine retries without its usual backoff.
 pub(crate) const REDIRECT_DELAY: Duration = Duration::from_secs(1);
 /// The weight of the managers on other hosts. The Engine prefers its own, but one message must
 /// restore a positive weight to a manager whose session has ended. Without any positive weight, the
@@ -55,6 +56,7 @@ impl LocalPath<'_> {
         let Some(addr) = self.addr else {
             return;
         };
+
         managers.retain(|manager| manager.peer().node_id != self.manager_id);
         for manager in managers.iter_mut() {
             manager.weight = REMOTE_WEIGHT;

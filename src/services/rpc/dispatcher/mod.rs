@@ -20,7 +20,7 @@
 //! * A task's observed state never decreases, and its desired state is never changed here.
 //! * Memory is bounded by the number of nodes and open streams.
 //! * No session state outlives a term. The next leader starts from the store and the agents'
-//!   reports. It learns of a copied node from that node's status.
+//!   reports. If two hosts use one node's identity, it learns that from the node's status message.
 
 mod active;
 pub(crate) mod assignments;
@@ -108,6 +108,7 @@ impl Dispatcher {
     pub(crate) fn add_routes(&self, routes: Routes) -> Routes {
         let server = DispatcherServer::new(self.clone());
         let routes = routes.add_service(server.max_decoding_message_size(MESSAGE_BYTES_MAX));
+
         let routes = streaming::route(
             routes,
             "/docker.swarmkit.v1.Dispatcher/Session",
@@ -156,6 +157,7 @@ impl Dispatcher {
         if !registry.is_connected(node_id) {
             return false;
         }
+
         let must_move = registry
             .forwarding_manager(node_id)
             .is_some_and(|id| manager_ids.contains(id));
@@ -190,6 +192,7 @@ impl Dispatcher {
             self.managers.clone(),
             Arc::clone(&self.counters),
         )?;
+
         // The guard also stops serving if this future is dropped or panics.
         let guard = ServingGuard {
             serving: &self.active,
@@ -201,6 +204,7 @@ impl Dispatcher {
             ready.loaded();
         };
         let result = active.run(events, nodes, start_serving).await;
+
         drop(guard);
         active.wait_for_handlers().await;
         result
@@ -227,7 +231,8 @@ impl LeaderService for Dispatcher {
         "dispatcher"
     }
 
-    /// A session fails without the log broker, and its work would slow the other loads down.
+    /// The dispatcher starts late, because an agent's session fails without the log broker, and
+    /// because serving agents would slow down the other services' loads.
     fn waits_for_earlier(&self) -> bool {
         true
     }

@@ -1,4 +1,4 @@
-//! The rush of registrations at the start of a leadership term.
+//! The window at the start of a leadership term in which all nodes reconnect.
 //!
 //! Every node registers, receives its tasks and reports on them. Calls may time out meanwhile, so
 //! no heartbeat counts as missed. The size of the cluster gives an estimate of how long that takes.
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::settings::RECONNECT_TIME;
 
-/// A rush lasts at most this many times its estimate, so that a node that keeps registering cannot
-/// hide the failure of another.
+/// The window lasts at most this many times its estimate, so that a node that keeps registering
+/// cannot hide the failure of another node.
 const ESTIMATES_MAX: u32 = 5;
 
 /// The time in which a new leader is busy with registrations.
@@ -19,7 +19,7 @@ const ESTIMATES_MAX: u32 = 5;
 pub(super) struct Rush {
     end: Instant,
     latest_end: Instant,
-    /// The time without a registration that ends the rush.
+    /// The time without a registration that closes the window.
     quiet_time: Duration,
 }
 
@@ -32,12 +32,12 @@ impl Rush {
         }
     }
 
-    /// Returns when the rush ends, unless more nodes register before then.
+    /// Returns when the window closes, unless more nodes register before then.
     pub(super) fn end(&self) -> Instant {
         self.end
     }
 
-    /// Prolongs the rush, if it has not ended.
+    /// Extends the window, unless it has already closed.
     pub(super) fn record_registration(&mut self, now: Instant) {
         if now < self.end {
             self.end = (now + self.quiet_time).clamp(self.end, self.latest_end);

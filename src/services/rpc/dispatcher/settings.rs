@@ -40,8 +40,8 @@ const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
 /// The same per task, which each new session sends and reports again.
 const RECONNECT_TIME_PER_TASK: Duration = Duration::from_micros(100);
 
-/// The most task statuses that a node may revise in a period without advancing their states, as an
-/// Engine does for all its tasks after a restart.
+/// Maximum task status updates per node and period that do not advance a task's state. An Engine
+/// sends such an update for each of its tasks after a restart.
 pub(crate) const REVISIONS_MAX: usize = 2_000;
 /// The most changes of a node's description or address in a period. A root CA rotation takes three.
 pub(crate) const NODE_CHANGES_MAX: usize = 20;
@@ -120,7 +120,7 @@ async fn is_host_dead(addr: String, gossip_port: u16) -> bool {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ColdStart {
     election: Arc<OnceLock<Election>>,
-    /// The node IDs of the managers that a forced recovery has given up.
+    /// The node IDs of the managers that a forced recovery has removed from the raft group.
     lost_managers: Vec<String>,
 }
 
@@ -213,6 +213,7 @@ pub(crate) fn jittered_period(configured: Duration) -> Duration {
     if crate::testutil::determinism::is_enabled() {
         return configured;
     }
+
     let jitter = JITTER_MAX.min(configured / 10);
     if jitter.is_zero() {
         return configured;

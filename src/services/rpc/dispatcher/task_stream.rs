@@ -32,6 +32,7 @@ pub(crate) fn start(
     {
         return Err(DispatcherError::Restored);
     }
+
     let mut stream = TaskStream {
         active: Arc::clone(active),
         node_id: Arc::clone(&session.node_id),
@@ -40,6 +41,7 @@ pub(crate) fn start(
     // Subscribing before reading ensures that no change is missed.
     let events = stream.watch();
     let first = stream.next_message()?;
+
     let (feed_sender, feed) = feed();
     active.tracker.spawn(async move {
         let error = tokio::select! {
@@ -75,8 +77,12 @@ impl TaskStream {
             .iter()
             .map(|task| (task.id.clone(), fingerprint(&task.encode_to_vec())))
             .collect();
-        let tasks = tasks.into_iter().map(without_internal_labels);
-        let mut tasks = Vec::from_iter(tasks.map(Arc::unwrap_or_clone));
+
+        let mut tasks: Vec<Task> = tasks
+            .into_iter()
+            .map(without_internal_labels)
+            .map(Arc::unwrap_or_clone)
+            .collect();
         tasks.iter_mut().for_each(presence::fill_task);
         Ok(TasksMessage { tasks })
     }
@@ -90,6 +96,7 @@ impl TaskStream {
         let mut batch_timer = BatchTimer::new(ASSIGNMENT_EVENTS_MAX);
         // A dropped receiver is not an error here: `start` detects it and ends the stream.
         feed_sender.send(first).await;
+
         loop {
             let should_send = tokio::select! {
                 biased;
@@ -116,12 +123,14 @@ impl TaskStream {
         let Some(task) = change.get::<Task>() else {
             return false;
         };
+
         let sent = self.sent.get(&task.id);
         let is_on_node = task.node_id.as_str() == &*self.node_id && change.action != Action::Remove;
         let state = task.status().state;
         if !is_on_node || state < TaskState::Assigned as i32 {
             return sent.is_some();
         }
+
         // Fingerprints omit the status, because agents do not need the changes that they reported
         // themselves. The scheduler sets `ASSIGNED`, so a change in that state is always sent.
         sent != Some(&fingerprint(&task.encode_to_vec())) || state == TaskState::Assigned as i32

@@ -52,13 +52,16 @@ pub(super) fn assignment(
         State::PendingUnpublish if can_unmount => Step::Unpublish,
         State::PendingPublish | State::PendingUnpublish => return None,
     };
-    let (spec, info) = (volume.spec(), volume.volume_info());
+    let spec = volume.spec();
+    let info = volume.volume_info();
+
     // Spell the driver's name as the node does. For `csi` instead of `csi:latest`, an Engine would
     // create a second client of the plugin, and a new client skips staging.
     let name = match state::node_info(node, &spec.driver().name) {
         Some(reported) => reported.plugin_name.clone(),
         None => full_name(&spec.driver().name).into_owned(),
     };
+
     let assignment = VolumeAssignment {
         id: volume.id.clone(),
         volume_id: info.volume_id.clone(),
@@ -87,15 +90,18 @@ pub(super) fn report(
     let Some(volume) = view.get::<Volume>(id)? else {
         return Ok(());
     };
+
     let is_awaited = state::is_in_state(&volume, &session.node_id, State::PendingNodeUnpublish);
     if !is_awaited && !state::can_unmount_released(&view, id, &session.node_id)? {
         return Ok(());
     }
+
     let unpublished = &session.unpublished;
     if unstaged_id.is_none() {
         unpublished.send_if_modified(|ids| ids.insert(id.to_owned()));
         return Ok(());
     }
+
     // A report for `v1/` counts only after one for `v1`. Otherwise it is a late answer to an earlier
     // stream, and the current stream has started again with the first removal.
     let is_finished = unpublished.send_if_modified(|ids| ids.remove(id));

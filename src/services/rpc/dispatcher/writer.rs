@@ -187,6 +187,7 @@ impl Writer {
         mut reports: Vec<TaskReport>,
     ) -> Result<(), DispatcherError> {
         let deadline = Instant::now() + AGENT_TIMEOUT;
+
         // The queue takes all reports if it is below its limits, even if it then exceeds them.
         let mut try_queue = |queued: &mut WriteQueue| {
             let has_capacity = queued.tasks.len() < self.queued_reports_max
@@ -196,6 +197,7 @@ impl Writer {
             }
             has_capacity
         };
+
         loop {
             let drained = self.drained.notified();
             if self.with_queue(&mut try_queue) {
@@ -211,8 +213,10 @@ impl Writer {
     /// now holds a full batch.
     fn with_queue<R>(&self, change: impl FnOnce(&mut WriteQueue) -> R) -> R {
         let mut queued = self.queued.lock();
-        let (was_empty, was_full) = (queued.is_empty(), queued.has_full_batch());
+        let was_empty = queued.is_empty();
+        let was_full = queued.has_full_batch();
         let result = change(&mut queued);
+
         let is_full = queued.has_full_batch();
         if is_full != was_full {
             self.backlogged.send_replace(is_full);
@@ -228,10 +232,12 @@ impl Writer {
         let mut next_flush = Instant::now();
         loop {
             self.wait_for_batch(next_flush).await;
+
             let started = Instant::now();
             let flushed = Wait::Commit.measure(LOOP_NAME, self.flush()).await;
             // Slower writes benefit from larger batches.
             next_flush = Instant::now() + started.elapsed().min(BATCH_DELAY_MAX);
+
             if let Err(error) = flushed {
                 if matches!(error, StoreError::Closed | StoreError::Disk(..)) {
                     return Err(error).context("cannot write status reports");
@@ -259,6 +265,7 @@ impl Writer {
                     return;
                 }
             }
+
             tokio::select! {
                 biased;
                 () = self.flush_needed.notified() => {}
@@ -272,15 +279,18 @@ impl Writer {
     async fn flush(&self) -> Result<(), StoreError> {
         let queued = self.with_queue(std::mem::take);
         self.drained.notify_waiters();
+
+        // Keep going after a failure, so that every write is either stored or requeued.
         let mut nodes = queued.nodes;
         let mut reports = queued.tasks.into_values().map(Write::Task);
         let mut result = Ok(());
         loop {
             let updates = nodes
                 .into_iter()
-                .map(|(id, update)| Write::Node(id, update));
-            let updates = updates.collect();
+                .map(|(id, update)| Write::Node(id, update))
+                .collect();
             result = result.and(self.write_or_requeue(updates).await);
+
             let chunk = reports.by_ref().take(REPORTS_PER_CHUNK).collect();
             result = result.and(self.write_or_requeue(chunk).await);
             if reports.len() == 0 {
@@ -288,17 +298,25 @@ impl Writer {
             }
             nodes = self.with_queue(|queued| std::mem::take(&mut queued.nodes));
         }
-        let unpublished = queued.unpublished.into_iter();
-        let unpublished = unpublished.map(|(node_id, id)| Write::Unpublished(node_id, id));
+
+        let unpublished = queued
+            .unpublished
+            .into_iter()
+            .map(|(node_id, id)| Write::Unpublished(node_id, id));
         result = result.and(self.write_or_requeue(unpublished.collect()).await);
-        let inventories = queued.inventories.into_iter();
-        let inventories = inventories.map(|(node_id, it)| Write::Inventory(node_id, it));
-        // A node's first assignments rely on the statuses that it has reported with its inventory.
+
+        // After a restore, a stored inventory lets the node get its first assignments. Those depend
+        // on the task statuses that it reported, so the inventory must not be stored before them.
+        let inventories = queued
+            .inventories
+            .into_iter()
+            .map(|(node_id, inventory)| Write::Inventory(node_id, inventory));
         if result.is_ok() {
             result = self.write_or_requeue(inventories.collect()).await;
         } else {
             self.requeue(inventories);
         }
+
         for node_id in queued.nodes_to_orphan {
             result = result.and(self.orphan(node_id).await);
         }
@@ -315,6 +333,7 @@ impl Writer {
             .filter(|task| task.status().state <= TaskState::Running as i32)
             .map(|task| Write::Orphan(Arc::clone(&node_id), task.id.clone()))
             .collect();
+
         self.write_or_requeue(writes).await?;
         self.registry.lock().mark_orphaned(&node_id);
         Ok(())
@@ -350,10 +369,14 @@ impl Writer {
             now: time::now(),
             registry: &self.registry,
         };
+
         let mut batch = self.store.batch();
+        let results = batch
+            .update_each(writes, |tx, write| write.apply(tx, &context))
+            .await?;
+
         let mut outcomes = Vec::with_capacity(writes.len());
-        let results = batch.update_each(writes, |tx, write| write.apply(tx, &context));
-        for (write, result) in writes.iter().zip(results.await?) {
+        for (write, result) in writes.iter().zip(results) {
             match result {
                 Ok(outcome) => outcomes.push(outcome),
                 Err(error) if is_transaction_error(&error) => return Err(error),
@@ -363,6 +386,7 @@ impl Writer {
                 }
             }
         }
+
         batch.commit().await?;
         Ok(outcomes)
     }

@@ -26,7 +26,7 @@ use crate::services::model::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
 
-/// Time in which an agent that has started reports the tasks that did not survive.
+/// Time after an agent's start within which a reported task exit is attributed to that restart.
 const LOSS_REPORT_SECS: u64 = 30;
 
 /// An Engine's error for a task whose container it has removed, as it does when it shuts down.
@@ -111,7 +111,7 @@ pub(crate) struct WriteContext<'a> {
     /// Node ID of the leader.
     pub applied_by: &'a str,
     pub now: Timestamp,
-    /// Consulted for copied nodes, and before a task is orphaned, in case its node has returned.
+    /// Tells whether two hosts share a node's identity, and whether a down node has returned.
     pub registry: &'a Mutex<Registry>,
 }
 
@@ -127,7 +127,7 @@ impl Write {
         }
     }
 
-    /// Applies the write for one of a plan's nodes, which have no sessions.
+    /// Applies the write for a node that `swarmctl plan` simulates, which has no session.
     pub(crate) fn apply_without_session(&self, tx: &mut Tx) -> Result<(), StoreError> {
         let registry = Mutex::default();
         let context = WriteContext {
@@ -153,8 +153,10 @@ impl Write {
             Write::Orphan(node_id, task_id) if context.registry.lock().is_down(node_id) => {
                 update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
-            Write::Inventory(node_id, it) => it.store(tx, node_id).map(|()| Outcome::Done),
             Write::Orphan(..) => Ok(Outcome::Done),
+            Write::Inventory(node_id, inventory) => {
+                inventory.store(tx, node_id).map(|()| Outcome::Done)
+            }
             Write::Unpublished(node_id, volume_id) => {
                 confirm_unpublished(tx, volume_id, node_id).map(|()| Outcome::Done)
             }
@@ -201,13 +203,18 @@ pub(crate) fn updated_node(
     let new_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
     let status = NodeStatus {
         state: update.state as i32,
-        message: duplicate.map_or_else(|| update.message.to_owned(), |it| it.to_string()),
+        message: match duplicate {
+            Some(duplicate) => duplicate.to_string(),
+            None => update.message.to_owned(),
+        },
         addr: new_addr.unwrap_or(&old_status.addr).clone(),
     };
+
     let same_description = update.description.is_none() || update.description == node.description;
     if same_description && status == *old_status {
         return None;
     }
+
     let mut node = node.clone();
     node.status = Some(status);
     if update.description.is_some() {
@@ -237,9 +244,11 @@ pub(crate) fn updated_task(
     if task.node_id.as_str() != &*report.node_id || !supersedes(&report.status, task.status()) {
         return None;
     }
+
     let mut status = report.status.clone();
     status.applied_by = context.applied_by.to_owned();
     status.applied_at = Some(context.now);
+
     if status.state() == TaskState::Running
         && stored_state < status.state
         && let Some(created_at) = task.meta().created_at
@@ -247,6 +256,7 @@ pub(crate) fn updated_task(
     {
         observe(&SCHEDULING_DELAY, delay);
     }
+
     let is_interrupted = is_interruption(task, &status, context);
     let mut task = task.clone();
     if is_interrupted {
@@ -259,8 +269,8 @@ pub(crate) fn updated_task(
     Some(with_status(task, status))
 }
 
-/// Returns true if `status` reports an end that a restart of the task's Engine has caused. After a
-/// crash or a power cut, the report is that of an ordinary exit, so only its time tells.
+/// Returns true if a task ended because its Engine restarted. After a crash or a power cut, the
+/// Engine reports an ordinary exit, so the only sign is that the report closely follows its start.
 fn is_interruption(task: &Task, status: &TaskStatus, context: &WriteContext<'_>) -> bool {
     match status.state() {
         TaskState::Failed if status.err.contains(NO_CONTAINER_ERROR) => return true,
@@ -268,6 +278,7 @@ fn is_interruption(task: &Task, status: &TaskStatus, context: &WriteContext<'_>)
         TaskState::Complete if task.job_iteration.is_none() => {}
         _ => return false,
     }
+
     let Some(agent_start) = context.registry.lock().agent_started_at(&task.node_id) else {
         return false;
     };

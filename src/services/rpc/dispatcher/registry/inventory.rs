@@ -1,8 +1,8 @@
-//! The collection of a node's [`Inventory`] after a restore.
+//! The collection of a node's [`Inventory`]: the tasks that it reports after a restore.
 //!
 //! An agent reports all its tasks at the start of a session, but does not mark the end of that list.
-//! The list counts as complete after [`QUIET_TIME`] without news. A broken link is quiet too, so the
-//! node must also have sent several heartbeats in that time.
+//! The list counts as complete once it has not changed for [`QUIET_TIME`]. A broken link is quiet
+//! too, so the node must also have sent several heartbeats in that time.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::services::model::restore::{Inventory, TASKS_PER_NODE_MAX};
 
 const QUIET_TIME: Duration = Duration::from_secs(10);
 const QUIET_HEARTBEATS: u32 = 5;
-/// The heartbeat period of a node whose news is not stored yet.
+/// The heartbeat period of a node whose inventory is still being collected.
 const SHORT_PERIOD: Duration = Duration::from_secs(1);
 const CONTAINER_ID_BYTES_MAX: usize = 64;
 
@@ -26,7 +26,7 @@ pub(crate) struct Collector {
     inventory: Inventory,
     has_reported: bool,
     has_sent_keys: bool,
-    /// The time of the last news that is not stored yet, and the number of heartbeats since.
+    /// The time of the last change that is not stored yet, and the number of heartbeats since.
     news: Option<(Instant, u32)>,
 }
 
@@ -50,8 +50,8 @@ impl Collector {
         }
     }
 
-    /// Records a report on any other task. Returns the inventory if it must be stored at once,
-    /// because tasks wait for the last placeholder and that has now ended.
+    /// Records a report on a task that the store does not have on this node. Returns the inventory
+    /// if it must be stored at once: the last unknown task has ended, which unblocks other tasks.
     pub(crate) fn add_unknown(
         &mut self,
         task_id: &str,
@@ -59,21 +59,26 @@ impl Collector {
         is_paused: bool,
     ) -> Option<Inventory> {
         let has_assignments = self.has_reported && !is_paused;
-        let (has_ended, has_completed) = (status.state > RUNNING, status.state == COMPLETE);
+        let has_ended = status.state > RUNNING;
+        let has_completed = status.state == COMPLETE;
+
         let unknown = &mut self.inventory.unknown;
         if let Some(placeholder) = unknown.get_mut(task_id) {
             if placeholder.has_ended || !has_ended {
                 return None;
             }
-            (placeholder.has_ended, placeholder.has_completed) = (true, has_completed);
-            let was_last = unknown.values().all(|it| it.has_ended);
+            placeholder.has_ended = true;
+            placeholder.has_completed = has_completed;
+            let was_last = unknown.values().all(|other| other.has_ended);
             self.restart_wait();
             return (was_last && has_assignments).then(|| self.inventory.clone());
         }
+
         if has_assignments || !is_valid_id(task_id) {
             return None;
         }
-        // A long history of ended tasks must leave room for those that run.
+
+        // Ended tasks may use only half of the limit, so that they cannot crowd out running tasks.
         let limit = if has_ended {
             TASKS_PER_NODE_MAX / 2
         } else {
@@ -82,7 +87,8 @@ impl Collector {
         if unknown.len() < limit {
             let placeholder = unknown.entry(task_id.to_owned()).or_default();
             placeholder.container_id = container_id(status).unwrap_or_default().to_owned();
-            (placeholder.has_ended, placeholder.has_completed) = (has_ended, has_completed);
+            placeholder.has_ended = has_ended;
+            placeholder.has_completed = has_completed;
         } else {
             self.inventory.is_truncated = true;
         }
@@ -104,6 +110,7 @@ impl Collector {
         if since.elapsed() < QUIET_TIME || *heartbeats < QUIET_HEARTBEATS {
             return None;
         }
+
         self.news = None;
         self.has_reported = true;
         self.inventory.has_keys = self.has_sent_keys;
@@ -112,7 +119,11 @@ impl Collector {
 
     /// Returns the time until the node's next heartbeat, given the cluster's `period`.
     pub(crate) fn heartbeat_period(&self, period: Duration) -> Duration {
-        self.news.map_or(period, |_| period.min(SHORT_PERIOD))
+        if self.news.is_some() {
+            period.min(SHORT_PERIOD)
+        } else {
+            period
+        }
     }
 
     fn restart_wait(&mut self) {

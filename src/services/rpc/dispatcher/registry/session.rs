@@ -42,7 +42,8 @@ pub(crate) struct LiveSession {
     pub id: String,
     /// The IDs of the volumes that the node has unpublished, and has yet to unstage.
     pub unpublished: watch::Sender<BTreeSet<String>>,
-    /// Set if the node had a record of a restore when it last connected.
+    /// Collects the node's tasks after a restore. `None` if no restore concerned the node when it
+    /// last connected.
     pub collector: Mutex<Option<Collector>>,
     ended: SetOnce<EndReason>,
     open_streams: AtomicUsize,
