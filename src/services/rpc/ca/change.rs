@@ -92,6 +92,7 @@ pub(crate) async fn plan_root_change(
         now: security.clock().now(),
     };
     let mut new_root = planner.plan().await?;
+
     // Encrypt new keys with this manager's passphrase, if set.
     for key in new_root.iter_mut().flat_map(ca_keys_mut) {
         *key = security.ca_passphrases().protect_new(key)?.to_vec();
@@ -111,15 +112,18 @@ struct Planner<'a> {
 impl Planner<'_> {
     /// Applies the checks in SwarmKit's order, which determines the error that a client sees.
     async fn plan(&self) -> Result<Option<StoredRoot>, ChangeError> {
-        let (certificate, key) = (&self.config.signing_ca_cert, &self.config.signing_ca_key);
+        let certificate = &self.config.signing_ca_cert;
+        let key = &self.config.signing_ca_key;
         if self.config.external_cas.len() > EXTERNAL_CAS_MAX {
             return Err(ChangeError::TooManyExternal(self.config.external_cas.len()));
         }
+
         let current_cert = normalize_bundle(&self.stored.ca_cert);
         let desired_cert = normalize_bundle(certificate);
         if certificate.is_empty() && !key.is_empty() {
             return Err(ChangeError::KeyWithoutCertificate);
         }
+
         // Without a stored key, an external CA must sign for the current root, unless this request
         // supplies the key.
         if self.stored.ca_key.is_empty() {
@@ -129,9 +133,11 @@ impl Planner<'_> {
             }
             self.probe_external("current", &self.stored.ca_cert).await?;
         }
+
         if certificate.is_empty() {
             return self.plan_without_certificate().await;
         }
+
         let root = self.load_root(certificate, key)?;
         let [root_cert] = root.roots().certificates() else {
             return Err(ChangeError::SeveralCertificates);
@@ -143,12 +149,16 @@ impl Planner<'_> {
         if key.is_empty() {
             self.probe_external("desired", certificate).await?;
         }
+
+        // Asking for the current root starts no rotation, and aborts any that is in progress.
         if desired_cert == current_cert {
             return Ok(Some(self.current_root_with_key(key)));
         }
         if self.is_current_key(key) {
             return Err(ChangeError::SameKey);
         }
+
+        // Asking again for the target of the running rotation only updates that root's key.
         if let Some(in_progress) = &self.stored.root_rotation
             && normalize_bundle(&in_progress.ca_cert) == desired_cert
         {
@@ -158,6 +168,7 @@ impl Planner<'_> {
             };
             return Ok(Some(self.with_rotation(Some(rotation))));
         }
+
         self.start_rotation(&root, key).await.map(Some)
     }
 
@@ -169,6 +180,7 @@ impl Planner<'_> {
             let key = root.signing_pem().map_or(&[][..], |(_, key)| key);
             return self.start_rotation(&root, key).await.map(Some);
         }
+
         if let Some(in_progress) = &self.stored.root_rotation
             && in_progress.ca_key.is_empty()
         {
@@ -206,14 +218,17 @@ impl Planner<'_> {
 
     /// Returns whether `key` is the current root's key in any encoding.
     fn is_current_key(&self, key: &[u8]) -> bool {
+        if key.is_empty() {
+            return false;
+        }
+
         let public_key = |key: &[u8]| PrivateKey::from_pem(key).ok()?.public_key_info().ok();
-        !key.is_empty()
-            && match self.current_signer() {
-                Ok(root) => root
-                    .signing_pem()
-                    .is_some_and(|(_, current_key)| public_key(current_key) == public_key(key)),
-                Err(_) => self.stored.ca_key == key,
-            }
+        match self.current_signer() {
+            Ok(root) => root
+                .signing_pem()
+                .is_some_and(|(_, current_key)| public_key(current_key) == public_key(key)),
+            Err(_) => self.stored.ca_key == key,
+        }
     }
 
     /// Loads the signer of the current root, ignoring any rotation.
@@ -238,6 +253,7 @@ impl Planner<'_> {
         if urls.is_empty() {
             return Err(unreachable(Vec::new()));
         }
+
         let authority =
             external_ca(&[root], urls, self.security).map_err(ChangeError::InvalidCert)?;
         authority.probe().await.map_err(unreachable)
@@ -247,13 +263,15 @@ impl Planner<'_> {
     async fn start_rotation(&self, root: &RootCa, key: &[u8]) -> Result<StoredRoot, ChangeError> {
         let cross_signed = if !self.stored.ca_key.is_empty() {
             let signer = self.current_signer().map_err(cross_sign_error)?;
-            let signed = signer.cross_sign(root.roots_pem());
-            signed.map_err(cross_sign_error)?
+            signer
+                .cross_sign(root.roots_pem())
+                .map_err(cross_sign_error)?
         } else if key.is_empty() {
             return Err(ChangeError::ExternalToExternal);
         } else {
             self.cross_sign_externally(root).await?
         };
+
         let rotation = RootRotation {
             ca_cert: normalize_bundle(root.roots_pem()),
             ca_key: key.to_vec(),
@@ -269,13 +287,18 @@ impl Planner<'_> {
         if urls.is_empty() {
             return Err(ChangeError::NoExternalForCurrent);
         }
-        let authority = external_ca(&[current_cert], urls, self.security);
-        let authority = authority.map_err(cross_sign_error)?;
+
+        let authority =
+            external_ca(&[current_cert], urls, self.security).map_err(cross_sign_error)?;
         let request = root.cross_sign_request().map_err(cross_sign_error)?;
-        let certificate = root.roots().certificates().first();
-        let certificate = certificate.ok_or_else(|| cross_sign_error(RootCaError::NoRoots))?;
-        let signed = authority.cross_sign(certificate, &request).await;
-        let signed = signed.map_err(cross_sign_error)?;
+        let Some(certificate) = root.roots().certificates().first() else {
+            return Err(cross_sign_error(RootCaError::NoRoots));
+        };
+        let signed = authority
+            .cross_sign(certificate, &request)
+            .await
+            .map_err(cross_sign_error)?;
+
         // Nodes trust only the current root, so check that the new signer chains to it.
         let parts = RootCaParts {
             roots: current_cert,

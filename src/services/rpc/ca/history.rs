@@ -22,6 +22,7 @@ impl CaHistory {
         if expiry <= history.latest_replaced_expiry {
             return Ok(());
         }
+
         history.latest_replaced_expiry = expiry;
         tx.put_record(&history, ())
     }
@@ -59,6 +60,7 @@ pub fn certificate_not_after(node: &Node) -> Option<i64> {
         let created = node.meta().created_at?.seconds;
         return Some(created.saturating_add_unsigned(DEFAULT_NODE_LIFETIME.as_secs()));
     }
+
     let block = pem::first(&stored.certificate)?;
     Some(Certificate::from_der(&block.der).ok()?.not_after)
 }

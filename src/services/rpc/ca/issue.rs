@@ -76,22 +76,29 @@ impl CaService {
         caller: Caller,
         csr: Vec<u8>,
     ) -> Result<IssueNodeCertificateResponse, Status> {
-        let (worker, node_id) = (Holder::untrusted(&caller), caller.node_id);
+        // Each renewal costs raft writes, so workers are rate-limited.
+        let worker = Holder::untrusted(&caller);
+        let node_id = caller.node_id;
         if self.renewals.blocked_until(&worker).is_some() {
             return Err(Status::resource_exhausted(
                 "too many certificate renewals by this node; retry in a minute",
             ));
         }
         self.renewals.charge(&worker, worker.is_some().into());
-        let renew = |tx: &mut Tx| -> Result<_, AdmissionError> {
-            let stored = tx.get::<Node>(&node_id)?;
-            let stored = stored.ok_or_else(|| AdmissionError::UnknownNode(node_id.clone()))?;
-            CaHistory::record_replaced_certificate(tx, &stored)?;
-            let mut node = Node::clone(&stored);
-            request_certificate(&mut node, csr, State::Renew);
-            Ok(tx.update(node)?)
-        };
-        let node = self.store.update(renew).await?;
+
+        let node = self
+            .store
+            .update(|tx| -> Result<_, AdmissionError> {
+                let stored = tx.get::<Node>(&node_id)?;
+                let stored = stored.ok_or_else(|| AdmissionError::UnknownNode(node_id.clone()))?;
+                CaHistory::record_replaced_certificate(tx, &stored)?;
+
+                let mut node = Node::clone(&stored);
+                request_certificate(&mut node, csr, State::Renew);
+                Ok(tx.update(node)?)
+            })
+            .await?;
+
         Ok(IssueNodeCertificateResponse {
             node_id,
             node_membership: node.spec().membership,
@@ -107,6 +114,7 @@ impl CaService {
         let pairing_token = self.pairing_tokens.create(node_id, token).ok();
         let value = pairing_token.and_then(|token| token.as_str().parse().ok());
         let value = value.ok_or(AdmissionError::InvalidToken)?;
+
         let mut response = Response::new(IssueNodeCertificateResponse::default());
         response.metadata_mut().insert(METADATA_ENGINE_TOKEN, value);
         Ok(response)
@@ -123,6 +131,7 @@ impl CaService {
         if request.token.is_empty() {
             return Err(AdmissionError::InvalidToken.into());
         }
+
         let address = caller.remote_addr.map(|address| address.ip());
         let guesser = address.map(Holder::address);
         if self.guesses.blocked_until(&guesser).is_some() {
@@ -130,25 +139,33 @@ impl CaService {
                 "too many invalid join tokens from this address; retry in a minute",
             ));
         }
+
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
         let key = (sha256(request.token.as_bytes()), sha256(&request.csr));
-        let admit = move |tx: &mut Tx| -> Result<Admission, AdmissionError> {
-            if let Some(earlier) = self.admissions.find(&key, now)
-                && tx.get::<Node>(&earlier.node_id)?.is_some()
-            {
-                return Ok(earlier);
-            }
-            let paired_worker_id = self.pairing_tokens.redeem(&mut request.token);
-            let admission = admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now)?;
-            self.admissions.record(key, admission.clone());
-            Ok(admission)
-        };
-        let admission = self.store.update(admit).await;
-        // An expired or replaced token is no guess: the caller knew a real secret.
+        let admission = self
+            .store
+            .update(move |tx| -> Result<Admission, AdmissionError> {
+                // Answer a retry with the node that the first request created, if that has committed.
+                if let Some(earlier) = self.admissions.find(&key, now)
+                    && tx.get::<Node>(&earlier.node_id)?.is_some()
+                {
+                    return Ok(earlier);
+                }
+
+                let paired_worker_id = self.pairing_tokens.redeem(&mut request.token);
+                let admission =
+                    admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now)?;
+                self.admissions.record(key, admission.clone());
+                Ok(admission)
+            })
+            .await;
+
+        // An expired or replaced token does not count as a guess: the caller knew a real secret.
         if let Err(AdmissionError::InvalidToken) = admission {
             self.guesses.charge(&guesser, 1);
         }
+
         let Admission {
             node_id,
             scoped_token_id,
@@ -180,8 +197,9 @@ impl From<AdmissionError> for Status {
     }
 }
 
-/// Creates a node, unless the token is that of a restored [`host`]. `paired_worker_id` is the worker
-/// to pair the node with, if the caller used a pairing token.
+/// Creates a node for a join request. The token of a restored [`host`] instead gives the caller the
+/// existing node of the host that it replaces. `paired_worker_id` is the worker to pair the node
+/// with, if the caller used a pairing token.
 fn admit_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
@@ -202,24 +220,12 @@ fn admit_in_tx(
             is_repeat: false,
         });
     }
+
     let cluster = tx
         .get::<Cluster>(cluster_id)?
         .ok_or(AdmissionError::NoCluster)?;
-    let (role, token) = match role_of_token(&cluster, &request.token) {
-        Some(role) => (role, None),
-        None => {
-            let history = tx.record_or_default::<CaHistory>(())?;
-            if let Some(rotated_at) = history.rotated_at(&request.token) {
-                return Err(AdmissionError::UnusableToken(format!(
-                    "{}: this one was replaced at {}; see `swarmctl cluster tokens`",
-                    AdmissionError::InvalidToken,
-                    time::rfc3339_secs(rotated_at)
-                )));
-            }
-            let token = tokens::find(tx, &cluster, &request.token, now_unix_s)?;
-            (token.role(), Some(token))
-        }
-    };
+    let (role, token) = check_token(tx, &cluster, &request.token, now_unix_s)?;
+
     let spec = NodeSpec {
         annotations: token.as_ref().map(tokens::ValidToken::annotations),
         desired_role: role as i32,
@@ -242,16 +248,45 @@ fn admit_in_tx(
     };
     request_certificate(&mut node, request.csr, State::Pending);
     let node = tx.create(node)?;
+
     if let Some(worker_id) = paired_worker_id {
         pairing::link(tx, &worker_id, &node.id)?;
     }
-    let token = token.map(|token| token.consume(tx, &node.id, now_unix_s));
+    let scoped_token_id = match token {
+        Some(token) => Some(token.consume(tx, &node.id, now_unix_s)?),
+        None => None,
+    };
     Ok(Admission {
         node_id: node.id.clone(),
-        scoped_token_id: token.transpose()?,
+        scoped_token_id,
         time_unix_s: now_unix_s,
         is_repeat: false,
     })
+}
+
+/// Returns the role that a join token grants. Also returns the token's record, unless it is one of
+/// the cluster's two standard tokens.
+fn check_token(
+    tx: &Tx,
+    cluster: &Cluster,
+    text: &str,
+    now_unix_s: i64,
+) -> Result<(NodeRole, Option<tokens::ValidToken>), AdmissionError> {
+    if let Some(role) = role_of_token(cluster, text) {
+        return Ok((role, None));
+    }
+
+    let history = tx.record_or_default::<CaHistory>(())?;
+    if let Some(rotated_at) = history.rotated_at(text) {
+        return Err(AdmissionError::UnusableToken(format!(
+            "{}: this one was replaced at {}; see `swarmctl cluster tokens`",
+            AdmissionError::InvalidToken,
+            time::rfc3339_secs(rotated_at)
+        )));
+    }
+
+    let token = tokens::find(tx, cluster, text, now_unix_s)?;
+    Ok((token.role(), Some(token)))
 }
 
 /// Returns the role that `token` grants if it is the cluster's manager or worker token. Always

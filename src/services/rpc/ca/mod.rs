@@ -138,6 +138,7 @@ impl CaService {
                     certificate: Some(certificate.clone()),
                 });
             }
+
             if let Err(RecvError::Closed) = changes.recv().await {
                 return Err(store_status(StoreError::Closed));
             }
@@ -202,6 +203,7 @@ impl NodeCa for CaService {
         if caller.role.is_some() && request.metadata().contains_key(METADATA_ENGINE_TOKEN) {
             return self.issue_pairing_token(caller.node_id, &request.get_ref().token);
         }
+
         let request = request.into_inner();
         if request.csr.is_empty() {
             return Err(Status::invalid_argument(
@@ -209,6 +211,8 @@ impl NodeCa for CaService {
             ));
         }
         self.check_ready()?;
+
+        // A caller with a valid certificate is renewing it. Any other caller needs a join token.
         let response = if caller.role.is_some() {
             self.renew(caller, request.csr).await
         } else {
@@ -227,6 +231,7 @@ impl NodeCa for CaService {
         if node_id.is_empty() {
             return Err(Status::invalid_argument("node ID is missing"));
         }
+
         let term = self.signing_term()?;
         tokio::select! {
             response = self.wait_for_final_status(&node_id) => response.map(Response::new),
@@ -293,6 +298,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     if digits.is_empty() || digits.len() > 8 {
         return None;
     }
+
     let count: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(count * 3600)),

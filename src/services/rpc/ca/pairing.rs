@@ -37,6 +37,7 @@ impl PairingTokens {
     pub(crate) fn create(&self, worker_id: String, token: &str) -> Result<JoinToken, TokenError> {
         let join_token = JoinToken::parse(token.get(..TOKEN_BYTES_MAX).unwrap_or(token))?;
         let pairing_token = JoinToken::generate(&join_token.digest, join_token.fips)?;
+
         let mut entries = self.0.lock();
         entries.retain(|entry| entry.worker_id != worker_id);
         entries.truncate(TOKENS_MAX - 1);
@@ -66,11 +67,13 @@ pub(super) fn link(tx: &mut Tx, worker_id: &str, engine_id: &str) -> Result<(), 
     let is_eligible = |node: &Node| {
         node.role() == NodeRole::Worker && pair::engine_id(node).or(pair::swarmd_id(node)).is_none()
     };
+
     if let (Some(swarmd), Some(engine)) = (tx.get::<Node>(worker_id)?, tx.get::<Node>(engine_id)?)
         && is_eligible(&swarmd)
         && is_eligible(&engine)
     {
-        let (mut swarmd, mut engine) = (Node::clone(&swarmd), Node::clone(&engine));
+        let mut swarmd = Node::clone(&swarmd);
+        let mut engine = Node::clone(&engine);
         pair::link(&mut swarmd, &mut engine);
         tx.update(swarmd)?;
         tx.update(engine)?;

@@ -28,12 +28,13 @@ pub struct PendingNode {
 }
 
 impl Progress {
-    /// Returns the progress of the cluster's rotation, if one is running. `nodes` are as stored;
-    /// a pair counts as one node, which is pending until both of its certificates are renewed.
+    /// Returns the progress of the cluster's rotation, if one is running. `nodes` are as stored. A
+    /// `swarmd` and its paired Engine count as one node, which is pending until both have renewed.
     pub fn of(cluster: &Cluster, nodes: &[Node]) -> Option<Progress> {
         let root = cluster.root_ca.as_ref()?;
         root.root_rotation.as_ref()?;
         let target = Issuer::desired(root);
+
         let by_id: HashMap<&str, &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
         let hosts = nodes.iter().filter(|node| pair::engine_id(node).is_none());
         let pending = hosts.clone().filter_map(|host| {
@@ -45,6 +46,7 @@ impl Progress {
                 reason: pending_reason(halves.find(|node| Issuer::of(node) != target)?),
             })
         });
+
         Some(Progress {
             nodes: hosts.count(),
             pending: pending.collect(),
@@ -77,6 +79,7 @@ fn pending_reason(node: &Node) -> String {
     if lacks_rotation_support(node) {
         return "does not report its certificate issuer: its engine is too old".to_owned();
     }
+
     let status = node.certificate().status();
     match status.state() {
         State::Rotate => "was asked to renew its certificate".to_owned(),

@@ -65,8 +65,10 @@ impl Issuer {
     /// Returns the issuer that the node reports, if any.
     pub(crate) fn of(node: &Node) -> Option<Issuer> {
         let info = node.description().tls_info.as_ref()?;
-        let (subject, key) = (&info.cert_issuer_subject, &info.cert_issuer_public_key);
-        Some(Issuer::new(subject, key))
+        Some(Issuer::new(
+            &info.cert_issuer_subject,
+            &info.cert_issuer_public_key,
+        ))
     }
 }
 
@@ -135,6 +137,7 @@ impl RotationLoop {
     fn observe_cluster(&mut self, cluster: &Cluster, now: Now) {
         let root = without_tokens(cluster.root_ca.as_ref());
         self.root_expiry = earliest_expiry(&root.ca_cert);
+
         if root.root_rotation.is_none() {
             if self.target.take().is_some() {
                 tracing::info!("root CA rotation ended");
@@ -142,6 +145,7 @@ impl RotationLoop {
             self.pending.clear();
             return;
         }
+
         if self.target.as_ref().map(|target| &target.root) == Some(&root) {
             return;
         }
@@ -150,9 +154,13 @@ impl RotationLoop {
             self.target = None;
             return;
         };
-        let nodes = self.nodes.iter();
-        let pending = nodes.filter(|(_, node)| node.issuer != Some(issuer));
-        self.pending = pending.map(|(id, _)| id.clone()).collect();
+
+        self.pending = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.issuer != Some(issuer))
+            .map(|(id, _)| id.clone())
+            .collect();
         tracing::info!(
             nodes = self.nodes.len(),
             pending = self.pending.len(),
@@ -168,6 +176,7 @@ impl RotationLoop {
             can_renew: can_renew(node),
         };
         self.nodes.insert(node.id.clone(), state);
+
         match &self.target {
             Some(target) if state.issuer == Some(target.issuer) => {
                 self.remove_pending(&node.id, now)
@@ -190,6 +199,7 @@ impl RotationLoop {
             return;
         }
         self.next_warning_at = now.instant + EXPIRY_WARNING_INTERVAL;
+
         if let Some(days) = self.days_left_if_expiring() {
             tracing::warn!(
                 days,
@@ -223,6 +233,8 @@ impl Reconciler for RotationLoop {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.target = None;
         self.nodes.clear();
+
+        // Load the nodes first, because `observe_cluster` derives the pending ones from them.
         for node in view.find::<Node>(By::All)? {
             self.observe_node(&node, now);
         }
@@ -249,20 +261,21 @@ impl Reconciler for RotationLoop {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let next_batch_at = self.target.as_ref().map(|_| self.next_batch_at);
-        next_batch_at
-            .into_iter()
-            .chain([self.next_warning_at])
-            .min()
+        if self.target.is_some() {
+            return Some(self.next_batch_at.min(self.next_warning_at));
+        }
+        Some(self.next_warning_at)
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
         self.warn_if_expiring(now);
+
         let target = self.target.as_ref()?;
         if now.instant < self.next_batch_at {
             return None;
         }
         self.next_batch_at = now.instant + self.interval;
+
         if self.pending.is_empty() {
             return Some(Work::Finish {
                 cluster_id: self.cluster_id.clone(),
@@ -270,9 +283,14 @@ impl Reconciler for RotationLoop {
                 clock: self.clock.clone(),
             });
         }
-        let eligible = |id: &&String| self.nodes.get(*id).is_some_and(|node| node.can_renew);
-        let batch = self.pending.iter().filter(eligible).take(BATCH_MAX);
-        let batch: Vec<String> = batch.cloned().collect();
+
+        let batch: Vec<String> = self
+            .pending
+            .iter()
+            .filter(|id| self.nodes.get(*id).is_some_and(|node| node.can_renew))
+            .take(BATCH_MAX)
+            .cloned()
+            .collect();
         (!batch.is_empty()).then_some(Work::Renew(batch))
     }
 
@@ -300,11 +318,17 @@ fn can_renew(node: &Node) -> bool {
 }
 
 async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
-    let result = update_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
-        tx.get::<Node>(id)?
-            .map_or(Ok(()), |node| request_renewal(tx, &node))
-    });
-    result.await.map(drop)
+    update_in_batches(
+        &store,
+        nodes,
+        "request certificate renewal",
+        |tx, id| match tx.get::<Node>(id)? {
+            Some(node) => request_renewal(tx, &node),
+            None => Ok(()),
+        },
+    )
+    .await?;
+    Ok(())
 }
 
 /// Asks a node to renew its certificate unless it is already renewing.
@@ -329,14 +353,17 @@ async fn finish(
     let Some(next) = &root.root_rotation else {
         return Ok(());
     };
+
     // A new root that has expired since the rotation began would lock out every node.
     let next = RootCa::from_roots(&next.ca_cert, clock.now()).map_err(|error| {
         tracing::error!(%error, "new root CA is unusable; rotate to another one or abort");
         StoreError::Rule("the new root CA is unusable")
     })?;
+
     delete_stale(&store, &root.ca_cert_hash).await?;
-    let finishing = |tx: &mut Tx| finish_in_tx(tx, &cluster_id, &root, &next);
-    store.update(finishing).await
+    store
+        .update(|tx| finish_in_tx(tx, &cluster_id, &root, &next))
+        .await
 }
 
 /// Completes the rotation if every node uses the new root and the stored root still equals `root`.
@@ -349,12 +376,15 @@ fn finish_in_tx(
     let (Some(stored), Some(next)) = (tx.get::<Cluster>(cluster_id)?, &root.root_rotation) else {
         return Ok(());
     };
+
     let desired = Issuer::desired(root);
     let nodes = tx.find::<Node>(By::All)?;
     let all_rotated = nodes.iter().all(|node| Issuer::of(node) == desired);
     if !all_rotated || without_tokens(stored.root_ca.as_ref()) != *root {
         return Ok(());
     }
+
+    // Join tokens embed the root's digest, so they must change with it.
     let token = || match JoinToken::generate(new_root.digest(), stored.fips) {
         Ok(token) => Ok(token.as_str().to_owned()),
         Err(_) => Err(StoreError::Rule("cannot generate join tokens")),

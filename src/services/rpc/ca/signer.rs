@@ -75,9 +75,13 @@ pub(crate) fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8
         };
         spec.protocol == CaProtocol::Cfssl as i32 && normalize_bundle(issuer) == root
     };
-    let specs = specs.iter().filter(is_for_root);
-    let urls = specs.map(|spec| spec.url.clone());
-    urls.filter(|url| is_usable_url(url)).collect()
+
+    specs
+        .iter()
+        .filter(is_for_root)
+        .map(|spec| spec.url.clone())
+        .filter(|url| is_usable_url(url))
+        .collect()
 }
 
 /// A local or external signer of node certificates.
@@ -104,6 +108,7 @@ impl Signer {
         let now = security.clock().now();
         let passphrases = security.ca_passphrases();
         let root = load_local_signer(&config.root, passphrases, config.node_lifetime, now)?;
+
         let desired = desired_root(&config.root);
         let urls = external_urls(&config.external, &config.root.ca_cert, desired);
         let external = if urls.is_empty() {
@@ -136,9 +141,11 @@ impl Signer {
                     error => SignError::Rejected(error.to_string()),
                 });
         };
+
         // Reject a malformed CSR locally, where the reason is known.
         let public_key = issue::public_key_of_request(&request.csr)
             .map_err(|error| SignError::Rejected(error.to_string()))?;
+
         let start = Instant::now();
         let issued = external
             .sign(&request.csr, names)
@@ -151,6 +158,7 @@ impl Signer {
                 }
             })?;
         let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
+
         // Verify at the current time: the CA signed after `now`, so the certificate's validity may
         // start after `now` too.
         self.verify_issued(&bundle, &public_key, names, now + start.elapsed())
@@ -171,12 +179,15 @@ impl Signer {
         names: NodeNames<'_>,
         now: SystemTime,
     ) -> Result<(), String> {
-        let verified = self.root.verify(bundle, now);
-        let verified = verified.map_err(|error| error.to_string())?;
+        let verified = self
+            .root
+            .verify(bundle, now)
+            .map_err(|error| error.to_string())?;
         let leaf = verified.leaf();
         if !leaf.matches_key(public_key) {
             return Err("public key mismatch".to_owned());
         }
+
         let subject = leaf.node_subject().map_err(|error| error.to_string())?;
         if subject.node_id != names.node_id
             || subject.organization != names.organization
@@ -189,6 +200,7 @@ impl Signer {
                 subject.units.join(",")
             ));
         }
+
         let role_name = names.role.organizational_unit();
         if !leaf.dns_names.iter().any(|name| name == role_name) {
             return Err(format!("missing DNS name {role_name}"));
@@ -224,6 +236,7 @@ pub(crate) fn load_local_signer(
         [] => None,
         key => Some(passphrases.open(key)?),
     };
+
     let parts = RootCaParts {
         roots: &root.ca_cert,
         signing: key.as_ref().map(|key| (certificate, key.as_slice())),

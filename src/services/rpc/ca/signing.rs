@@ -129,6 +129,7 @@ impl SigningLoop {
         let after_cursor = self.queued.range::<String, _>(after);
         let ordered = after_cursor.chain(self.queued.range::<String, _>(..=&self.cursor));
         let batch: Vec<String> = ordered.take(count).cloned().collect();
+
         for node in &batch {
             self.queued.remove(node);
         }
@@ -162,6 +163,7 @@ impl Reconciler for SigningLoop {
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.queued.clear();
         self.deferred.clear();
+
         if let Some(cluster) = view.get::<Cluster>(&self.cluster_id)? {
             self.observe_cluster(&cluster, now);
         }
@@ -191,8 +193,10 @@ impl Reconciler for SigningLoop {
         if self.signer.is_some() && !self.queued.is_empty() {
             return Some(self.past_instant);
         }
+        if self.deferred.is_empty() && self.failed_config.is_none() {
+            return None;
+        }
         self.retry_at
-            .filter(|_| !self.deferred.is_empty() || self.failed_config.is_some())
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
@@ -202,6 +206,7 @@ impl Reconciler for SigningLoop {
                 self.load_signer(config, now);
             }
         }
+
         let signer = self.signer.clone()?;
         let nodes = self.dequeue(if signer.is_external() {
             EXTERNAL_BATCH_MAX
@@ -221,9 +226,9 @@ impl Reconciler for SigningLoop {
     }
 
     fn settle(&mut self, outcome: BatchOutcome, now: Now) {
-        let (nodes, signer) = (outcome.deferred, outcome.signer);
+        let nodes = outcome.deferred;
         let current = self.signer.as_ref();
-        if !current.is_some_and(|current| Arc::ptr_eq(current, &signer)) {
+        if !current.is_some_and(|current| Arc::ptr_eq(current, &outcome.signer)) {
             // The signer has been replaced, so retry immediately.
             self.queued.extend(nodes);
         } else if !nodes.is_empty() {
@@ -256,12 +261,13 @@ enum SignOutcome {
 
 async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> {
     let ids = work.nodes.clone();
-    let nodes = read(&store, move |view| {
+    let nodes: Vec<Option<Arc<Node>>> = read(&store, move |view| {
         ids.iter().map(|id| view.get::<Node>(id)).collect()
-    });
-    let nodes: Vec<Option<Arc<Node>>> = nodes.await?;
+    })
+    .await?;
     let mut nodes: Vec<_> = nodes.into_iter().flatten().collect();
     nodes.retain(|node| needs_certificate(node));
+
     let concurrency = if work.signer.is_external() {
         EXTERNAL_BATCH_MAX
     } else {
@@ -269,14 +275,18 @@ async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> 
     };
     let signing = nodes.into_iter().map(|node| sign(node, &work));
     let mut signing = stream::iter(signing).buffered(concurrency);
-    let (mut deferred, mut completed) = (BTreeSet::new(), 0);
+
+    let mut deferred = BTreeSet::new();
+    let mut completed = 0;
     let mut batch = store.batch();
     while let Some((node, outcome)) = signing.next().await {
         match outcome {
             SignOutcome::Done(result) => {
                 completed += 1;
-                let change = |tx: &mut Tx| store_certificate(tx, &node, result);
-                update_item(&mut batch, "store the certificate", &node.id, change).await?;
+                update_item(&mut batch, "store the certificate", &node.id, |tx| {
+                    store_certificate(tx, &node, result)
+                })
+                .await?;
             }
             SignOutcome::Deferred => {
                 deferred.insert(node.id.clone());
@@ -284,6 +294,7 @@ async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> 
             SignOutcome::Skipped => {}
         }
     }
+
     drop(signing);
     batch.commit().await?;
     Ok(BatchOutcome {
@@ -308,13 +319,14 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
             return SignOutcome::Skipped;
         }
     };
+
     let names = NodeNames {
         node_id,
         role,
         organization: &work.cluster_id,
     };
-    let signing = work.signer.sign(request, names, work.clock.now());
-    let (state, err, certificate) = match signing.await {
+    let signed = work.signer.sign(request, names, work.clock.now()).await;
+    let (state, err, certificate) = match signed {
         Ok(certificate) => (State::Issued, String::new(), certificate),
         Err(SignError::Transient(reason)) => {
             warn_limited!(node_id, node_id, reason, "certificate request deferred");
@@ -325,6 +337,7 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
             (State::Failed, reason, Vec::new())
         }
     };
+
     SignOutcome::Done(Certificate {
         status: Some(IssuanceStatus {
             state: state as i32,

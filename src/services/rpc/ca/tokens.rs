@@ -110,6 +110,7 @@ impl ValidToken {
             node_id: node_id.to_owned(),
             joined_unix_seconds: now_unix_s,
         });
+
         tx.put_record(&self.stored, &self.info.id)?;
         Ok(self.info.id)
     }
@@ -128,6 +129,7 @@ pub(super) fn find(
         .get_record::<StoredJoinToken>(&token_id(&digest))?
         .filter(|stored| same_digest(&digest, &stored.secret_sha256))
         .ok_or(AdmissionError::InvalidToken)?;
+
     let info = stored.token.clone().unwrap_or_default();
     let rfc3339 = time::rfc3339_secs;
     let reason = match State::of(&stored, &cluster.root_ca().ca_cert_hash, now_unix_s) {
@@ -147,8 +149,11 @@ pub(super) fn find(
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
     let mut stale = store.view(|view| view.find_records(Query::<StoredJoinToken>::all()))?;
     stale.retain(|token| token.record.root != root_hash);
+
     let ids = stale.into_iter().map(|token| token.id).collect();
-    let delete = |tx: &mut Tx, id: &String| tx.delete_record::<StoredJoinToken>(id);
-    update_in_batches(store, ids, "remove stale join token", delete).await?;
+    update_in_batches(store, ids, "remove stale join token", |tx, id: &String| {
+        tx.delete_record::<StoredJoinToken>(id)
+    })
+    .await?;
     Ok(())
 }

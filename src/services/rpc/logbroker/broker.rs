@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum reasons listed in the final status, which has to fit into an HTTP/2 trailer.
 const REASONS_MAX: usize = 20;
-/// Maximum tasks that a publisher remembers.
+/// Size of each `PublishLogs` stream's cache of the tasks that it has been verified to speak for.
 const KNOWN_TASKS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 const INCOMPLETE: &str =
@@ -92,6 +92,7 @@ impl Broker {
         if selector == LogSelector::default() {
             return Err(Status::invalid_argument("log selector must not be empty"));
         }
+
         let id = ids::new_id();
         let message = SubscriptionMessage {
             id: id.clone(),
@@ -101,6 +102,7 @@ impl Broker {
             close: false,
         };
         let (subscription, stream) = Subscription::new(message, self.pauses.clone());
+
         let mut subscriptions = self.subscriptions.lock();
         if subscriptions.len() >= SUBSCRIPTIONS_MAX {
             return Err(Status::resource_exhausted(format!(
@@ -109,6 +111,7 @@ impl Broker {
         }
         subscriptions.insert(id, subscription.clone());
         drop(subscriptions);
+
         tokio::spawn(self.supervise(subscription, selector));
         Ok(stream)
     }
@@ -124,6 +127,7 @@ impl Broker {
             result = self.follow(&subscription, &selector), if follows => result,
             result = self.wait_for_nodes(&subscription, &selector), if !follows => result,
         };
+
         subscription.end(result);
         self.subscriptions.lock().remove(&subscription.message.id);
         for node_id in subscription.nodes() {
@@ -137,13 +141,19 @@ impl Broker {
         subscription: &Subscription,
         selector: &LogSelector,
     ) -> Result<(), Status> {
-        let of_service = |id: &String| Interest::TaskService(id.clone());
-        let of_task = |id: &String| Interest::Object(Table::Task, id.clone());
-        let mut interests: Vec<_> = selector.service_ids.iter().map(of_service).collect();
-        interests.extend(selector.task_ids.iter().map(of_task));
+        let mut interests = Vec::new();
+        for id in &selector.service_ids {
+            interests.push(Interest::TaskService(id.clone()));
+        }
+        for id in &selector.task_ids {
+            interests.push(Interest::Object(Table::Task, id.clone()));
+        }
+
         loop {
+            // Subscribe before reading, so that no task is missed. Start over if events are lost.
             let mut events = self.store.watch(&interests);
             self.add_matching_nodes(subscription, selector).await?;
+
             loop {
                 let batch = match events.recv().await {
                     Ok(batch) => batch,
@@ -168,6 +178,8 @@ impl Broker {
         selector: &LogSelector,
     ) -> Result<(), Status> {
         let unscheduled = self.add_matching_nodes(subscription, selector).await?;
+
+        // Soon after an election, a node without a listener may just be reconnecting.
         let first_check = (Instant::now() + CHECK_INTERVAL).max(self.started_at + RECONNECT_GRACE);
         let mut checks = interval_at(first_check, CHECK_INTERVAL);
         let mut reasons = loop {
@@ -179,12 +191,14 @@ impl Broker {
                 _ = checks.tick() => self.fail_silent_nodes(subscription),
             }
         };
+
         for id in unscheduled {
             reasons.push(format!("task {id} has not been scheduled"));
         }
         if reasons.is_empty() {
             return Ok(());
         }
+
         if reasons.len() > REASONS_MAX {
             let omitted = reasons.split_off(REASONS_MAX).len();
             reasons.push(format!("and {omitted} more"));
@@ -213,12 +227,14 @@ impl Broker {
         subscription: &Subscription,
         selector: &LogSelector,
     ) -> Result<BTreeSet<String>, Status> {
-        let (selector, follow) = (selector.clone(), subscription.follows());
+        let selector = selector.clone();
+        let follow = subscription.follows();
         let selection = reconcile::read(&self.store, move |view| {
             Selection::read(view, selector, follow)
         })
         .await
         .map_err(|error| Status::internal(format!("cannot select tasks: {error}")))?;
+
         for node_id in &selection.nodes {
             self.add_node(subscription, node_id);
         }
@@ -247,6 +263,7 @@ impl Broker {
         listeners.count += 1;
         let wake = listeners.wake.subscribe();
         drop(nodes);
+
         let listener = Listener {
             broker: self,
             node_id,
@@ -272,6 +289,7 @@ impl Broker {
         if first.subscription_id.is_empty() {
             return Err(Status::invalid_argument("missing subscription ID"));
         }
+
         let subscription = self
             .subscriptions
             .lock()
@@ -280,6 +298,7 @@ impl Broker {
         let subscription = subscription
             .filter(|subscription| subscription.expects_logs_from(node_id))
             .ok_or_else(|| Status::not_found("unknown subscription ID"))?;
+
         let mut publisher = Publisher {
             store: &self.store,
             services: LruCache::new(KNOWN_TASKS_MAX),
@@ -305,7 +324,7 @@ impl Selection {
     /// Evaluates `selector`. A service's tasks that have not started have no logs, so they count
     /// only with `follow`.
     fn read(view: &ReadTx, selector: LogSelector, follow: bool) -> Result<Selection, StoreError> {
-        let mut nodes = BTreeSet::from_iter(selector.node_ids);
+        let mut nodes: BTreeSet<String> = selector.node_ids.into_iter().collect();
         let mut unscheduled = BTreeSet::new();
         for id in selector.task_ids {
             let Some(task) = view.get::<Task>(&id)? else {
@@ -317,6 +336,7 @@ impl Selection {
                 unscheduled.insert(id);
             }
         }
+
         for id in selector.service_ids {
             view.each::<Task>(By::ServiceId(id), |task| {
                 if follow || task.status().state >= TaskState::Running as i32 {
@@ -344,6 +364,7 @@ impl Listener {
             if let Some(message) = self.next_change() {
                 return Ok(message);
             }
+
             let woken = self
                 .broker
                 .cancel
@@ -363,6 +384,7 @@ impl Listener {
                 ..Default::default()
             });
         }
+
         let (id, subscription) = subscriptions.iter().find(|(id, subscription)| {
             !self.open_ids.contains(*id) && subscription.expects_logs_from(&self.node_id)
         })?;
@@ -377,6 +399,7 @@ impl Drop for Listener {
         let Some(listeners) = nodes.get_mut(&self.node_id) else {
             return;
         };
+
         listeners.count -= 1;
         if listeners.count == 0 {
             nodes.remove(&self.node_id);
@@ -409,15 +432,19 @@ impl Publisher<'_> {
             batch
                 .messages
                 .retain(|line| line.context.as_ref().is_some_and(|c| self.is_genuine(c)));
+
+            // A node that reconnects sends its lines again, so drop those already delivered.
             if self.subscription.follows() {
                 let mut positions = self.subscription.positions.lock();
                 batch
                     .messages
                     .retain(|message| positions.record_if_new(stream_id, message));
             }
+
             if !batch.messages.is_empty() {
                 self.subscription.publish(batch.messages).await;
             }
+
             // Only `close` proves that the logs are complete: a cancelled call also ends the
             // stream.
             if batch.close {
@@ -428,7 +455,8 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// Returns whether a line names a selected task of the node, and that task's service.
+    /// Returns whether a log line comes from a selected task on this node, and names that task's
+    /// service. This keeps a node from forging the logs of other tasks.
     fn is_genuine(&mut self, context: &LogContext) -> bool {
         if !self.services.contains(&context.task_id)
             && let Ok(Some(task)) = self.store.view(|tx| tx.get::<Task>(&context.task_id))
@@ -449,6 +477,7 @@ impl Publisher<'_> {
                 "different subscription IDs in the same session",
             ));
         }
+
         for message in &batch.messages {
             let received = message.context.as_ref().map_or("", |c| &c.node_id);
             if received != self.node_id {

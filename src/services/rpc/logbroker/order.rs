@@ -19,13 +19,13 @@ use crate::api::types::LogMessage;
 pub(super) const HELD_BYTES_MAX: usize = 8 << 20;
 /// Time of silence after which lines no longer wait for a node that is slow or down.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// With `follow`, the time from the first line in which the existing logs are expected. Later lines
-/// are new, and pass at once.
+/// With `follow`, the time after the first line for which existing logs are collected and sorted.
+/// Later lines are live output, and are forwarded at once.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
 
 pub(super) type Batches = BoxStream<'static, Result<Vec<LogMessage>, Status>>;
 
-/// Returns the lines of `source` by time. An error of `source` follows the lines before it.
+/// Sorts the lines of `source` by time. An error from `source` is returned after the earlier lines.
 /// Beyond `held_bytes_max`, the earlier half of the held lines is released.
 pub(super) fn by_time(source: Batches, follow: bool, held_bytes_max: usize) -> Batches {
     let merger = Merger {
@@ -66,16 +66,20 @@ impl Merger {
                     item = self.source.next() => item,
                 }
             };
+
             match item {
                 Some(Ok(batch)) if self.is_live() => return Ok(Some(batch)),
                 Some(Ok(batch)) => self.hold(batch),
                 Some(Err(status)) => self.end = Some(Err(status)),
                 None => self.end = Some(Ok(())),
             }
+
             if self.held.bytes > self.held_bytes_max {
                 return Ok(Some(self.held.release_down_to(self.held_bytes_max / 2)));
             }
         }
+
+        // The source has ended, or the wait for earlier lines has timed out.
         if self.held.lines.is_empty() {
             return self.end.clone().transpose().map(|_| None);
         }
@@ -92,7 +96,9 @@ impl Merger {
             self.backlog_end
                 .get_or_insert(Instant::now() + BACKLOG_TIME);
         }
-        batch.into_iter().for_each(|line| self.held.push(line));
+        for line in batch {
+            self.held.push(line);
+        }
     }
 }
 
@@ -109,10 +115,11 @@ struct Held {
 impl Held {
     fn push(&mut self, line: LogMessage) {
         let time = time::timestamp_nanos(&line.timestamp.unwrap_or_default());
-        let task_id = line.context.as_ref().map(|it| it.task_id.clone());
+        let task_id = line.context.as_ref().map(|context| context.task_id.clone());
         let last_key = self.last_keys.entry(task_id.unwrap_or_default());
         let key = last_key.or_insert(time);
         *key = time.max(*key);
+
         self.bytes += size(&line);
         self.lines.push((*key, line));
     }
@@ -128,6 +135,7 @@ impl Held {
             self.bytes -= size(line);
             count += 1;
         }
+
         let released = self.lines.drain(..count).map(|(_, line)| line).collect();
         let first_key = self.lines.first().map_or(i128::MAX, |(key, _)| *key);
         self.last_keys.retain(|_, key| *key >= first_key);

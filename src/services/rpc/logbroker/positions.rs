@@ -40,20 +40,24 @@ impl Positions {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };
+
         let output = (&context.node_id, &context.task_id, message.stream);
         let key = self.outputs.hasher().hash_one(output);
         if self.outputs.len() >= POSITIONS_MAX && !self.outputs.contains_key(&key) {
             return true;
         }
+
         let position = self.outputs.entry(key).or_insert(Position {
             stream_id,
             latest: i128::MIN,
             resumed_at: i128::MIN,
         });
-        let line_time = time::timestamp_nanos(timestamp);
         if position.stream_id != stream_id {
-            (position.stream_id, position.resumed_at) = (stream_id, position.latest);
+            position.stream_id = stream_id;
+            position.resumed_at = position.latest;
         }
+
+        let line_time = time::timestamp_nanos(timestamp);
         let is_new = line_time > position.resumed_at;
         if is_new {
             position.latest = line_time;

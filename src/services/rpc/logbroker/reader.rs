@@ -90,6 +90,7 @@ impl Subscriber {
                 self.stream = Some(self.subscribe().await?);
                 continue;
             };
+
             match stream.message().await {
                 Ok(Some(SubscribeLogsMessage { mut messages })) => {
                     messages
@@ -131,6 +132,7 @@ impl Subscriber {
         self.stream = None;
         self.was_interrupted = true;
         self.stream_id = self.positions.open_stream();
+
         // SwarmKit encodes "the last n lines" as a `tail` of -n - 1. If such lines were requested
         // and none has arrived, keep the option, so that they are requested again.
         let awaits_tail = self.options.tail < -1 && self.positions.is_empty();

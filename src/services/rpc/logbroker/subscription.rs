@@ -43,7 +43,7 @@ enum Progress {
 struct Reading {
     /// Time at which the client last read a batch.
     read_at: Instant,
-    /// The client's place among the paused ones.
+    /// One of the [`PAUSED_CLIENTS_MAX`] permits, held while the client is not reading.
     pause: Option<OwnedSemaphorePermit>,
 }
 
@@ -99,6 +99,7 @@ impl Subscription {
             reading: reading.clone(),
             pauses,
         };
+
         let stream = UnboundedReceiverStream::new(items).scan(reading, |reading, item| {
             *reading.lock() = Reading::now();
             std::future::ready(match item {
@@ -164,14 +165,16 @@ impl Subscription {
         self.reading.lock().read_at.elapsed()
     }
 
-    /// Returns true if the client is reading, or has a place among the paused clients.
+    /// Returns true if the client is reading, or is within the limit on clients that are not.
     fn may_wait_for_client(&self) -> bool {
         let mut reading = self.reading.lock();
         if reading.read_at.elapsed() < PAUSE_THRESHOLD {
             return true;
         }
-        let place = || self.pauses.clone().try_acquire_owned().ok();
-        reading.pause = reading.pause.take().or_else(place);
+
+        if reading.pause.is_none() {
+            reading.pause = self.pauses.clone().try_acquire_owned().ok();
+        }
         reading.pause.is_some()
     }
 
@@ -181,11 +184,14 @@ impl Subscription {
         let bytes = size_of::<Item>()
             + batch.messages.capacity() * size_of::<LogMessage>()
             + batch.encoded_len();
+
+        // A batch that is larger than the buffer takes all of it, or it would wait forever.
         let permit = self
             .buffer
             .clone()
             .acquire_many_owned(bytes.min(BUFFER_BYTES) as u32);
         tokio::pin!(permit);
+
         loop {
             match tokio::time::timeout(PAUSE_THRESHOLD, &mut permit).await {
                 Ok(Ok(permit)) => {

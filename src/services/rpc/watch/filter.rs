@@ -36,12 +36,14 @@ impl Filter {
         if entry.kind.is_empty() {
             return Err(Status::invalid_argument("no kind of object specified"));
         }
+
         let table = Table::from_name(&entry.kind).unwrap_or(Table::Resource);
         let mut conditions: Vec<By> = entry
             .filters
             .into_iter()
             .filter_map(|filter| filter.by)
             .collect();
+
         let mut constrained_properties = HashSet::new();
         for condition in &conditions {
             let property = constrained_property(table, condition).ok_or_else(|| {
@@ -54,6 +56,7 @@ impl Filter {
         if entry.action & ALL_ACTIONS == 0 {
             return Err(Status::invalid_argument("unrecognized action"));
         }
+
         if table == Table::Resource {
             conditions.push(By::Kind(entry.kind));
         }
@@ -108,6 +111,7 @@ fn constrained_property(table: Table, condition: &By) -> Option<&'static str> {
 fn is_met(condition: &By, object: &AnyObject) -> bool {
     let annotations = object.annotations().into_iter();
     let mut indices = annotations.flat_map(|annotations| &annotations.indices);
+
     match (condition, object) {
         (By::Id(id), _) => object.id() == id,
         (By::IdPrefix(prefix), _) => object.id().starts_with(prefix),

@@ -97,6 +97,8 @@ impl Watch for WatchService {
             .map(Filter::new)
             .collect::<Result<_, _>>()?;
         let interests: Vec<_> = filters.iter().map(Filter::interest).collect();
+
+        // The client may have seen its version on a manager that is ahead of this one.
         let version = request
             .resume_from
             .map_or_else(|| self.store.applied(), |version| version.index);
@@ -104,6 +106,7 @@ impl Watch for WatchService {
         while self.store.applied() < version && started.elapsed() < CATCH_UP_TIMEOUT {
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
+
         let changes = self.store.watch_from(version, &interests).await;
         let watcher = Watcher {
             changes: changes.map_err(|error| to_status(error, version))?,
@@ -116,6 +119,7 @@ impl Watch for WatchService {
         let messages = stream::try_unfold(watcher, |mut watcher| async move {
             Ok(Some((watcher.next().await?, watcher)))
         });
+
         // The empty first message tells the client that the watch is established.
         let mut response = Response::new(
             stream::iter([Ok(WatchMessage::default())])
@@ -148,6 +152,7 @@ impl Watcher {
                 .unwrap_or(Err(RecvError::Closed.into()))
                 .map_err(|error| to_status(error, self.version))?;
             self.version = batch.index;
+
             let events: Vec<_> = batch
                 .changes
                 .iter()
@@ -166,15 +171,20 @@ impl Watcher {
         if change.get::<Secret>().is_some_and(|secret| secret.internal) {
             return None;
         }
-        let include_old = self.include_old && change.action == Action::Update;
-        self.filters
-            .iter()
-            .any(|filter| filter.matches(change))
-            .then(|| watch_message::Event {
-                action: action_bit(change.action),
-                object: Some(to_wire(&change.object)),
-                old_object: change.old.as_ref().filter(|_| include_old).map(to_wire),
-            })
+        if !self.filters.iter().any(|filter| filter.matches(change)) {
+            return None;
+        }
+
+        let old_object = if self.include_old && change.action == Action::Update {
+            change.old.as_ref().map(to_wire)
+        } else {
+            None
+        };
+        Some(watch_message::Event {
+            action: action_bit(change.action),
+            object: Some(to_wire(&change.object)),
+            old_object,
+        })
     }
 }
 
