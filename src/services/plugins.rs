@@ -108,13 +108,15 @@ impl Plugins {
         {
             return Ok(stream);
         }
+
         self.sockets.lock().remove(&key);
         let socket = self.resolve(name, kind).await?;
-        let stream = UnixStream::connect(&socket).await;
-        let stream = stream.map_err(|cause| ResolveError::Connect {
-            name: name.to_owned(),
-            cause,
-        })?;
+        let stream = UnixStream::connect(&socket)
+            .await
+            .map_err(|cause| ResolveError::Connect {
+                name: name.to_owned(),
+                cause,
+            })?;
         self.sockets.lock().insert(key, socket);
         Ok(stream)
     }
@@ -125,12 +127,16 @@ impl Plugins {
             let dir = self.dir.clone();
             return Err(ResolveError::NoSocket { name, dir });
         };
-        let listed = tokio::time::timeout(STALL_TIMEOUT, engine.list_plugins()).await;
-        let timed_out = |_| format!("the Docker Engine did not respond within {STALL_TIMEOUT:?}");
-        let listed = match listed.map_err(timed_out).flatten() {
-            Ok(listed) => listed,
-            Err(cause) => return Err(ResolveError::Engine { name, cause }),
+
+        let listed = match tokio::time::timeout(STALL_TIMEOUT, engine.list_plugins()).await {
+            Ok(Ok(listed)) => listed,
+            Ok(Err(cause)) => return Err(ResolveError::Engine { name, cause }),
+            Err(_) => {
+                let cause = format!("the Docker Engine did not respond within {STALL_TIMEOUT:?}");
+                return Err(ResolveError::Engine { name, cause });
+            }
         };
+
         let wanted = full_name(&name).into_owned();
         let Some(plugin) = items(&listed).find(|plugin| plugin["Name"] == wanted) else {
             return Err(ResolveError::NotInstalled(name));
@@ -142,6 +148,7 @@ impl Plugins {
         if plugin["Enabled"] != true {
             return Err(ResolveError::Disabled(name));
         }
+
         let id = plugin["Id"].as_str().unwrap_or_default();
         let socket = interface["Socket"].as_str().unwrap_or_default();
         self.path(&format!("{id}/{socket}")).ok_or_else(|| {

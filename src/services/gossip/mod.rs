@@ -70,6 +70,7 @@ impl Rendezvous {
         if self.advertise.is_loopback() {
             return;
         }
+
         let (sender, engines) = watch::channel(Engines::new());
         tokio::select! {
             () = self.track_engines(sender) => {}
@@ -95,6 +96,7 @@ impl Rendezvous {
                 continue;
             }
             engines.send_replace(initial_engines);
+
             loop {
                 let batch = match events.recv().await {
                     Ok(batch) => batch,
@@ -103,14 +105,13 @@ impl Rendezvous {
                 };
                 for change in &batch.changes {
                     let id = change.object.id();
-                    let node = change
-                        .get::<Node>()
-                        .filter(|_| change.action != Action::Remove);
-                    engines.send_if_modified(|engines| {
-                        match node.and_then(|node| Engine::of(node)) {
-                            Some(engine) => engines.insert(id.to_owned(), engine) != Some(engine),
-                            None => engines.remove(id).is_some(),
-                        }
+                    let engine = match change.get::<Node>() {
+                        Some(node) if change.action != Action::Remove => Engine::of(node),
+                        _ => None,
+                    };
+                    engines.send_if_modified(|engines| match engine {
+                        Some(engine) => engines.insert(id.to_owned(), engine) != Some(engine),
+                        None => engines.remove(id).is_some(),
                     });
                 }
             }
@@ -123,6 +124,7 @@ impl Rendezvous {
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         let mut local: Vec<IpAddr> = interfaces.iter().map(if_addrs::Interface::ip).collect();
         local.push(self.advertise);
+
         let is_local = |engine: &Engine| engine.ip.is_loopback() || local.contains(&engine.ip);
         !engines.is_empty() && !engines.values().any(is_local)
     }
@@ -135,6 +137,7 @@ impl Rendezvous {
             rendezvous: self,
             engines: engines.clone(),
         };
+
         loop {
             engines.wait_for(|engines| self.is_needed(engines)).await?;
             tokio::select! {
@@ -151,6 +154,7 @@ impl Rendezvous {
         if self.listen.is_unspecified() && self.advertise.is_ipv4() {
             listen.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
         }
+
         for attempt in 0u64.. {
             match Transport::bind(listen, SocketAddr::new(self.advertise, PORT), directory).await {
                 Ok(transport) => {
@@ -182,11 +186,13 @@ impl Directory for StoreDirectory<'_> {
     }
 
     fn seeds(&self) -> Vec<SocketAddr> {
-        let (managers, engines) = (self.rendezvous.managers.borrow(), self.engines.borrow());
+        let managers = self.rendezvous.managers.borrow();
+        let engines = self.engines.borrow();
         let manager_ips = managers
             .iter()
             .filter_map(|manager| Some(manager.peer().addr.parse::<SocketAddr>().ok()?.ip()));
         let live_engines = engines.values().filter(|engine| !engine.is_down);
+
         manager_ips
             .chain(live_engines.map(|engine| engine.ip))
             .filter(|ip| *ip != self.rendezvous.advertise)

@@ -170,6 +170,7 @@ impl Swim {
             .choose_multiple(&mut rand::rng(), SENT_MEMBERS_MAX)
             .into_iter()
             .map(|member| (member.alive.clone(), member.health));
+
         let entries = self
             .networks
             .iter()
@@ -181,6 +182,7 @@ impl Swim {
                 node_name: node.clone(),
                 leaving: entry.left_at.is_some(),
             });
+
         PushPull {
             members: members
                 .chain([(self.local.clone(), Health::Alive)])
@@ -204,6 +206,7 @@ impl Swim {
                 self.report_failure(alive.node, alive.incarnation, Health::Suspect, now);
             }
         }
+
         self.lamport_time = self.lamport_time.max(state.networks.lamport_time);
         for entry in state.networks.entries {
             let event = Event {
@@ -236,6 +239,7 @@ impl Swim {
     pub(crate) fn receive(&mut self, from: SocketAddr, message: Message, now: Instant) {
         let source =
             |ping: &Ping| wire::socket_addr(&ping.source_addr, ping.source_port).unwrap_or(from);
+
         match message {
             Message::Ping(ping) => {
                 if let Some(ack) = self.ack_for(&ping) {
@@ -268,6 +272,8 @@ impl Swim {
                 self.packets.push((relay.requester, nack.encode()));
             }
         }
+
+        // A probe without an ack is retried through other members before its target becomes suspect.
         if let Some(probe) = &mut self.probe
             && probe.indirect_at.take_if(|at| *at <= now).is_some()
         {
@@ -280,10 +286,12 @@ impl Swim {
             self.expire_suspects(now);
             self.start_probe(now);
         }
+
         if self.next_reap <= now {
             self.next_reap = now + DEAD_RETENTION;
             self.reap(now);
         }
+
         if !self.broadcasts.is_empty() {
             for peer in self.random_peers() {
                 self.gossip_to(peer);
@@ -352,6 +360,7 @@ impl Swim {
         if let Some(probe) = self.probe.take() {
             self.report_failure(probe.ping.node, probe.incarnation, Health::Suspect, now);
         }
+
         let Some(member) = self.live_members().choose(&mut rand::rng()) else {
             return;
         };
@@ -392,11 +401,13 @@ impl Swim {
             }
             return;
         }
+
         let event_time = match self.members.get(&alive.node) {
             Some(existing) if existing.alive.incarnation < alive.incarnation => existing.event_time,
             None if self.members.len() < MEMBERS_MAX => 0,
             _ => return,
         };
+
         let message = Message::Alive(alive.clone());
         if let Some(addr) = wire::socket_addr(&alive.addr, alive.port)
             && alive.node.len() <= NAME_BYTES_MAX
@@ -427,21 +438,26 @@ impl Swim {
         if failure.node == self.local.node {
             return self.refute(failure.incarnation);
         }
+
         let Some(member) = self.members.get_mut(&failure.node) else {
             return;
         };
         if failure.incarnation < member.alive.incarnation || health <= member.health {
             return;
         }
+
         member.alive.incarnation = failure.incarnation;
         member.health = health;
         member.changed_at = now;
-        let (addr, topic) = (member.addr, Topic::Health(failure.node.clone()));
+
+        let addr = member.addr;
+        let topic = Topic::Health(failure.node.clone());
         let message = if health == Health::Dead {
             Message::Dead(failure)
         } else {
             Message::Suspect(failure)
         };
+
         // Tell the member directly, so that it can refute at once.
         self.send(addr, &message);
         self.broadcast(topic, &message);
@@ -462,6 +478,7 @@ impl Swim {
         };
         let lamport_time = event.lamport_time;
         self.lamport_time = self.lamport_time.max(lamport_time);
+
         let key = (event.node_name.clone(), event.network_id.clone());
         if event.network_id.is_empty() {
             if lamport_time <= member.event_time {
@@ -480,12 +497,14 @@ impl Swim {
             if !is_new || event.network_id.len() > NAME_BYTES_MAX {
                 return;
             }
+
             let participation = Participation {
                 lamport_time,
                 left_at,
             };
             self.networks.insert(key.clone(), participation);
         }
+
         self.broadcast(Topic::Event(key), &Message::Event(event));
     }
 
@@ -512,7 +531,9 @@ impl Swim {
         queue.sort_by_key(|(topic, broadcast)| {
             (matches!(topic, Topic::Event(_)), broadcast.transmits)
         });
-        let (mut parts, mut bytes) = (Vec::new(), 0);
+
+        let mut parts = Vec::new();
+        let mut bytes = 0;
         for (_, broadcast) in queue {
             bytes += LENGTH_PREFIX_BYTES + broadcast.message.len();
             if bytes > PACKET_BYTES_MAX {
@@ -521,6 +542,7 @@ impl Swim {
             broadcast.transmits += 1;
             parts.push(broadcast.message.clone());
         }
+
         self.broadcasts
             .retain(|_, broadcast| broadcast.transmits < limit);
         if !parts.is_empty() {

@@ -87,6 +87,7 @@ impl<'a> Transport<'a> {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut keys = self.directory.keys();
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
@@ -101,6 +102,7 @@ impl<'a> Transport<'a> {
                     }
                 }
             }
+
             let packets = self.swim.lock().take_packets();
             for (to, message) in packets {
                 if let Ok(packet) = keys.seal(&[], message)
@@ -120,6 +122,7 @@ impl<'a> Transport<'a> {
             let open = clients.iter().filter(|client| client.ip() == from.ip());
             open.count() < CONNECTIONS_PER_IP_MAX && clients.insert(from)
         };
+
         let worker = |_| async {
             loop {
                 match self.tcp.accept().await {
@@ -154,6 +157,7 @@ impl<'a> Transport<'a> {
         loop {
             let peers: HashSet<SocketAddr> = self.swim.lock().peers().collect();
             set_peers_gauge(peers.len());
+
             let mut seeds = self.directory.seeds();
             seeds.retain(|seed| !peers.contains(seed));
             let mut targets = seeds
@@ -163,8 +167,13 @@ impl<'a> Transport<'a> {
                 synced_at = Instant::now();
                 targets.extend(peers.into_iter().choose(&mut rand::rng()));
             }
-            let exchange = |to| run_exchange(to, self.push_pull(to));
-            join_all(targets.into_iter().map(exchange)).await;
+
+            join_all(
+                targets
+                    .into_iter()
+                    .map(|to| run_exchange(to, self.push_pull(to))),
+            )
+            .await;
             sleep(JOIN_INTERVAL).await;
         }
     }
@@ -173,6 +182,7 @@ impl<'a> Transport<'a> {
         let mut stream = TcpStream::connect(to).await?;
         let request = Message::PushPull(self.swim.lock().state());
         self.write(&mut stream, &request).await?;
+
         if let Some(Message::PushPull(state)) = self.read(&mut stream).await? {
             self.swim.lock().merge(state, Instant::now());
         }
@@ -185,6 +195,7 @@ impl<'a> Transport<'a> {
         let length = wire::frame_length(header).inspect_err(count_dropped)?;
         let mut packet = Vec::new();
         stream.take(length).read_to_end(&mut packet).await?;
+
         let plain = self.directory.keys().open(&header, &packet);
         let message = plain.and_then(|plain| wire::decode_frame(&plain));
         Ok(message.inspect_err(count_dropped)?)

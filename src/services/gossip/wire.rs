@@ -89,6 +89,7 @@ impl Keyring {
             .filter(|key| key.subsystem == SUBSYSTEM_GOSSIP)
             .collect();
         keys.sort_by_key(|key| key.lamport_time);
+
         let keys = keys
             .iter()
             .filter_map(|key| UnboundKey::new(&AES_128_GCM, &key.key).ok());
@@ -125,6 +126,7 @@ impl Keyring {
             return Err(WireError::Unauthenticated);
         };
         let (nonce, sealed) = rest.split_first_chunk().ok_or(WireError::Unauthenticated)?;
+
         for key in &self.0 {
             let mut buffer = sealed.to_vec();
             let nonce = Nonce::assume_unique_for_key(*nonce);
@@ -357,6 +359,7 @@ impl PushPull {
             data,
         }
         .encode_to_vec();
+
         let header = PushPullHeader {
             nodes: self.members.len(),
             user_state_len: user_state.len(),
@@ -383,6 +386,7 @@ impl PushPull {
         if header.nodes > MEMBERS_MAX + 1 {
             return Err(WireError::Oversized);
         }
+
         let mut members = Vec::new();
         for _ in 0..header.nodes {
             let member: PushPullMember = unpack(&mut body)?;
@@ -401,6 +405,8 @@ impl PushPull {
             };
             members.push((alive, health));
         }
+
+        // Count the entries before decoding them, so that an oversized state allocates none.
         let envelope: Envelope = decode_proto(take(&mut body, header.user_state_len)?)?;
         if decode_proto::<EntryCount>(&envelope.data)?.entries.len() > NETWORK_ENTRIES_MAX {
             return Err(WireError::Oversized);
@@ -465,6 +471,7 @@ impl Decoder {
             return Err(WireError::Oversized);
         }
         self.messages_left -= 1;
+
         let message = match *kind {
             PING => Message::Ping(unpack(&mut body)?),
             INDIRECT_PING => Message::IndirectPing(unpack(&mut body)?),
@@ -508,7 +515,9 @@ impl Decoder {
 
     fn inflate(&mut self, mut input: &[u8]) -> Result<Vec<u8>> {
         let mut lzw = weezl::decode::Decoder::new(BitOrder::Lsb, 8);
-        let (mut out, mut chunk) = (Vec::new(), [0; 4096]);
+        let mut out = Vec::new();
+        let mut chunk = [0; 4096];
+
         while self.bytes_left > 0 {
             let step = lzw.decode_bytes(input, &mut chunk);
             input = &input[step.consumed_in..];

@@ -63,14 +63,15 @@ pub(crate) struct ConnectionLimits {
     /// `window_bytes`.
     pub stream_window_bytes: u32,
     pub window_bytes: u32,
-    /// Whether the client need not take turns, and its streams may end in any number of errors.
+    /// Whether the client is exempt from fair scheduling ([`in_turns`]) and from the limit on stream
+    /// errors.
     pub is_trusted: bool,
     /// Time after which the client is told to reconnect.
     pub lifetime: Option<Duration>,
 }
 
-/// Managers and the control socket. A follower forwards all its agents over one connection, which
-/// must outlast their errors.
+/// The limits for managers and the control socket. A follower forwards all its agents' calls over
+/// one connection, so errors of individual agents must not close it.
 pub(super) const MANAGER: ConnectionLimits = ConnectionLimits {
     total: 65_536,
     per_client: 256,
@@ -82,7 +83,8 @@ pub(super) const MANAGER: ConnectionLimits = ConnectionLimits {
     lifetime: None,
 };
 
-/// Workers have more streams than their methods allow calls, so a heartbeat never waits for one.
+/// The limits for workers. The stream limit exceeds the sum of the per-method call limits, so a
+/// heartbeat never waits for a free stream.
 pub(super) const WORKER: ConnectionLimits = ConnectionLimits {
     per_client: 8,
     streams: 1600,
@@ -93,7 +95,8 @@ pub(super) const WORKER: ConnectionLimits = ConnectionLimits {
     ..MANAGER
 };
 
-/// A joining node makes one call at a time, and none takes more than five seconds.
+/// The limits for clients without a certificate. A joining node makes one call at a time, and no
+/// call takes more than five seconds.
 pub(super) const ANONYMOUS: ConnectionLimits = ConnectionLimits {
     total: 4096,
     per_client: 64,
@@ -138,6 +141,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     } else {
         return listen((Ipv4Addr::UNSPECIFIED, address.port()).into());
     };
+
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -183,14 +187,14 @@ pub(crate) struct Accepted {
 /// The state shared by the handshakes of one listener.
 struct Acceptor {
     security: Arc<SecurityConfig>,
-    /// Takes the connections that managers open for their raft messages.
+    /// The separate runtime that serves the connections on which managers send raft messages.
     raft_runtime: Option<Handle>,
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
     handshakes_by_address: Arc<Quota>,
     admission: Admission,
     /// The addresses from which managers have connected. Their handshakes have a quota of their own
-    /// and need no admission, so that a crowd cannot keep the managers apart.
+    /// and are not rate-limited, so that a flood of reconnecting nodes cannot block raft traffic.
     manager_addresses: Mutex<LruCache<IpAddr, ()>>,
     manager_handshakes: Arc<Quota>,
     /// Open connections by kind of client.
@@ -225,6 +229,7 @@ pub(super) fn incoming(
         anonymous: Quota::new(ANONYMOUS.total, ANONYMOUS.per_client),
         established,
     });
+
     tasks.spawn(async move {
         tokio::select! {
             () = accept_loop(&listener, &acceptor) => {}
@@ -236,7 +241,8 @@ pub(super) fn incoming(
 }
 
 async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
-    // Room for both quotas, so that a manager does not wait in the backlog behind a crowd.
+    // Allow for both handshake quotas, so that a manager does not wait in the listen backlog behind
+    // a flood of other clients.
     let handshakes = Arc::new(Semaphore::new(2 * HANDSHAKES_MAX));
     while let Ok(permit) = handshakes.clone().acquire_owned().await {
         let accepted = match listener {
@@ -251,6 +257,7 @@ async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
                 acceptor.spawn_handshake(handshake, permit, "the control socket".to_owned());
             }),
         };
+
         if let Err(error) = accepted {
             tracing::warn!(%error, "failed to accept connection");
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -269,6 +276,7 @@ impl Acceptor {
         let established = self.established.clone();
         // Boxed, because each enclosing future would otherwise reserve space for a copy.
         let handshake = Box::pin(handshake);
+
         let task = async move {
             let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
             drop(permit);
@@ -295,21 +303,28 @@ impl Acceptor {
         };
         let handshake_permit = acquire(handshakes, Some(&holder))?;
         let turns = handshake_permit.turns().unwrap_or_default();
-        // The work begins with the client's first message.
+
+        // Wait for the client's first byte before rate-limiting, since only then does the handshake
+        // cost CPU time.
         stream.peek(&mut [0]).await?;
         if !is_from_manager && !self.admission.admit(&turns).await {
             record_refusal("connection", &holder, "too many handshakes are waiting");
-            // Leave it to the timeout. If it were closed now, the client would soon be back.
+            // Let the handshake time out. Closing it now would only make the client retry sooner.
             return std::future::pending().await;
         }
+
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
         limit_retransmission_delay(&stream);
+
+        // Limit how much an unauthenticated client can send, and lift the limit after the handshake.
         let tls = TlsAcceptor::from(self.security.server_config());
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader.take(HANDSHAKE_BYTES_MAX), writer);
         let mut stream = in_turns(Some(turns), tls.accept(stream)).await?;
         stream.get_mut().0.reader_mut().set_limit(u64::MAX);
+
+        // The role in the client's certificate determines the limits of the connection.
         let chain = stream.get_ref().1.peer_certificates().unwrap_or(&[]);
         let connection = Connection::remote(address, chain, self.close_all.child_token())
             .map_err(io::Error::other)?;
@@ -324,6 +339,8 @@ impl Acceptor {
             None => (&ANONYMOUS, &self.anonymous, holder),
         };
         let permit = acquire(quota, Some(&holder))?;
+
+        // Raft connections move to their own runtime, so that they never wait behind nodes' calls.
         let protocol = stream.get_ref().1.alpn_protocol();
         let is_for_raft = limits.is_trusted && protocol == Some(RAFT_ALPN);
         let runtime = match &self.raft_runtime {
@@ -333,6 +350,7 @@ impl Acceptor {
             }
             _ => Handle::current(),
         };
+
         let transport = Box::new(stream);
         Ok(Accepted {
             transport,
@@ -346,6 +364,7 @@ impl Acceptor {
     async fn handshake_control(self: Arc<Self>, stream: UnixStream) -> io::Result<Accepted> {
         let permit = acquire(&self.managers, None)?;
         let origin = Origin::of_peer(&stream, "control").await?;
+
         // Peek at the first byte to detect TLS. With a capacity of 1, later reads are unbuffered.
         let mut stream = BufReader::with_capacity(1, stream);
         let transport: Box<dyn Io> = if stream.fill_buf().await? == [TLS_HANDSHAKE] {
@@ -354,6 +373,7 @@ impl Acceptor {
         } else {
             Box::new(stream)
         };
+
         let connection = Connection {
             origin: Some(Arc::new(origin)),
             ..Connection::local(self.close_all.child_token())
@@ -378,6 +398,7 @@ fn move_socket(
     let _entered = runtime.enter();
     let (reader, writer) = TcpStream::from_std(fd.into())?.into_split();
     *socket.reader_mut().get_mut() = reader;
+
     // Dropping the former writer would shut the connection down.
     std::mem::replace(socket.writer_mut(), writer).forget();
     Ok(())

@@ -54,6 +54,7 @@ impl ControlSocket {
     pub fn bind(path: &Path, group: Option<u32>) -> Result<ControlSocket, ControlSocketError> {
         let directory = parent_of(path);
         files::ensure_dir(directory, files::PRIVATE_DIR_MODE)?;
+
         let io_error = |action| {
             let path = path.to_owned();
             move |source| ControlSocketError::Io {
@@ -65,6 +66,7 @@ impl ControlSocket {
         if let Some(existing) = if_exists(path.symlink_metadata()).map_err(io_error("stat"))? {
             ensure_unused(path, &existing)?;
         }
+
         // Bind and chmod in a private directory, then rename. The socket is thus never reachable
         // with the umask's permissions, and replaces a stale one atomically.
         let staging_dir = tempfile::Builder::new()
@@ -73,14 +75,17 @@ impl ControlSocket {
             .map_err(io_error("prepare"))?;
         let staging = staging_dir.path().join("s");
         check_length(path, &staging)?;
+
         let listener = UnixListener::bind(&staging).map_err(io_error("bind"))?;
         let file_id = restrict_access(&staging, group)
             .and_then(|()| std::fs::symlink_metadata(&staging))
             .and_then(|metadata| {
                 std::fs::rename(&staging, path).map(|()| (metadata.dev(), metadata.ino()))
-            });
+            })
+            .map_err(io_error("rename"))?;
+
         Ok(ControlSocket {
-            file_id: file_id.map_err(io_error("rename"))?,
+            file_id,
             listener,
             path: path.to_owned(),
         })
@@ -111,6 +116,7 @@ fn ensure_unused(path: &Path, metadata: &Metadata) -> Result<(), ControlSocketEr
     if !metadata.file_type().is_socket() {
         return Err(ControlSocketError::NotASocket(path.to_owned()));
     }
+
     match connect_nonblocking(path) {
         Err(Errno::CONNREFUSED | Errno::NOENT) => Ok(()),
         // Any other result, such as a full backlog, may mean that a process is listening.

@@ -1,4 +1,4 @@
-//! Errors on their way to a client: the bound on their length, and the record of refusals.
+//! Truncation of the error messages that are sent to clients, and accounting of refused requests.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -64,6 +64,7 @@ fn truncate_header(headers: &mut HeaderMap) {
     if value.len() <= HEAD_BYTES + TAIL_BYTES {
         return;
     }
+
     let message = percent_decode(value.as_bytes()).decode_utf8_lossy();
     let encoded = utf8_percent_encode(&truncate(&message), NON_ALPHANUMERIC).to_string();
     if let Ok(encoded) = HeaderValue::try_from(encoded) {
@@ -76,6 +77,7 @@ fn truncate(message: &str) -> Cow<'_, str> {
     if message.len() <= HEAD_BYTES + TAIL_BYTES {
         return message.into();
     }
+
     let head = &message[..message.floor_char_boundary(HEAD_BYTES - "...".len())];
     let tail = &message[message.ceil_char_boundary(message.len() - TAIL_BYTES)..];
     format!("{head}...{tail}").into()

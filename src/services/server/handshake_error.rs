@@ -53,9 +53,11 @@ pub(crate) fn report(error: &io::Error, from: &str) {
         ),
         _ => return tracing::debug!(%from, %error, "handshake failed"),
     };
+
     if let Some(failures) = &*FAILURES {
         failures.with_label_values(&[label]).inc();
     }
+
     let mut last_logged = LAST_LOGGED.lock();
     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
         *last_logged = Some(Instant::now());

@@ -63,6 +63,7 @@ impl HealthService {
         if service.is_empty() {
             return Some(ServingStatus::Serving);
         }
+
         let serving = *self.services.read().get(service)?;
         let is_healthy = |liveness: &Liveness| liveness.unhealthy().is_empty();
         if serving && self.liveness.as_ref().is_none_or(is_healthy) {
@@ -79,8 +80,9 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let status = self.status(&request.into_inner().service);
-        let status = status.ok_or_else(|| Status::not_found("unknown service"))?;
+        let Some(status) = self.status(&request.into_inner().service) else {
+            return Err(Status::not_found("unknown service"));
+        };
         Ok(Response::new(HealthCheckResponse {
             status: status as i32,
         }))
@@ -135,6 +137,7 @@ impl Liveness {
         let mut last_transfer: Option<Instant> = None;
         loop {
             sleep_aligned(POLL_INTERVAL.min(threshold)).await;
+
             let lock_free = store.wait_for_writer_unlocked();
             tokio::pin!(lock_free);
             let mut applied = store.applied();
@@ -144,12 +147,14 @@ impl Liveness {
                     applied = store.applied();
                     continue;
                 }
+
                 self.report_stuck_writer();
                 if last_transfer.is_none_or(|at| at.elapsed() >= TRANSFER_BACKOFF) {
                     last_transfer = Some(Instant::now());
                     self.step_down().await;
                 }
             }
+
             if self.writer_failure.lock().take().is_some() {
                 tracing::info!("store writer lock released");
             }

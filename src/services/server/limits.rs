@@ -34,10 +34,12 @@ use crate::api::unknown::{DESCRIPTORS, next_field};
 use crate::identity::Caller;
 use crate::identity::auth::epoch::METADATA_EPOCH;
 
-/// The number of nodes whose calls and rate one anonymous address gets, as many may share it.
+/// The call and rate limits of an anonymous address are this many times those of a node, because
+/// many joining nodes may share the address.
 const NODES_PER_ADDRESS: usize = 64;
-/// Unary requests up to this size need no part of [`BUFFERED_BYTES_MAX`], so heartbeats and joins
-/// pass even if it is used up. A larger message counts as one more request for each such size.
+/// Unary requests up to this size do not count towards [`BUFFERED_BYTES_MAX`], so heartbeats and
+/// joins pass even if that is used up. For rate limits, each multiple of this size in a message
+/// counts as one more request.
 const SMALL_MESSAGE_BYTES: usize = 16 * 1024;
 /// Limits on all other messages in memory, in total and for one caller.
 const BUFFERED_BYTES_MAX: usize = 32 * BUFFERED_BYTES_PER_CALLER;
@@ -50,7 +52,8 @@ const DEPTH_MAX: usize = 100;
 /// failing its calls. Engines wait no longer for a response.
 const THROTTLE_SECS_MAX: usize = 5;
 /// The metadata that is read on an untrusted connection. The rest is dropped, as are values over
-/// [`METADATA_VALUE_BYTES_MAX`]. `forwarded_cert` is kept so that a false forwarder is denied.
+/// [`METADATA_VALUE_BYTES_MAX`]. `forwarded_cert` is kept so that authorization can reject a client
+/// that pretends to forward a call.
 const UNTRUSTED_METADATA: [&str; 6] = [
     "content-type",
     "te",
@@ -68,7 +71,7 @@ struct Method {
     request_type: MessageDescriptor,
     calls: Arc<Quota>,
     rate: RateLimiter,
-    /// Shared by all methods.
+    /// The quota of request bytes in memory, which all methods share.
     buffered: Arc<Quota>,
 }
 
@@ -78,6 +81,7 @@ impl Method {
         let (service, name) = auth.path.trim_start_matches('/').split_once('/')?;
         let service = DESCRIPTORS.get_service_by_name(service)?;
         let rpc = service.methods().find(|rpc| rpc.name() == name)?;
+
         let rate = limits.rate.saturating_mul(NODES_PER_ADDRESS);
         Some(Method {
             auth,
@@ -112,6 +116,7 @@ impl Call {
         if self.holder.is_none() || requests == 0 {
             return Ok(());
         }
+
         let rate = &self.method.rate;
         for _ in 0..THROTTLE_SECS_MAX {
             let Some(until) = rate.blocked_until(&self.holder) else {
@@ -130,6 +135,7 @@ impl Call {
             let response = self.call_service(request, inner).await;
             return response.unwrap_or_else(Status::into_http);
         };
+
         let response = self.call_untrusted(request, inner).await;
         let response = response.unwrap_or_else(Status::into_http);
         if let Some(status) = Status::from_header_map(response.headers()).filter(is_refusal) {
@@ -143,22 +149,29 @@ impl Call {
         request: Request<Body>,
         inner: Inner,
     ) -> Result<Response<Body>, Status> {
-        // A response to any other method would be a protocol error on the link to the leader.
+        // Forwarding any other HTTP method could cause a protocol error on the shared connection to
+        // the leader.
         if request.method() != http::Method::POST {
             return Err(Status::invalid_argument("gRPC requests must use POST"));
         }
+
         let calls = &self.method.calls;
         let permit = calls.try_acquire(self.holder.clone(), self.weight());
         let permit = Arc::new(permit.ok_or_else(|| exhausted("concurrent calls"))?);
         self.throttle(1).await?;
+
         let timeout = self.method.limits.timeout;
-        let response = tokio::time::timeout(timeout, self.call_service(request, inner)).await;
-        let late = |_| Status::deadline_exceeded(format!("call took longer than {timeout:?}"));
+        let response = tokio::time::timeout(timeout, self.call_service(request, inner))
+            .await
+            .map_err(|_| {
+                Status::deadline_exceeded(format!("call took longer than {timeout:?}"))
+            })??;
+
+        // The call counts towards the limit until its whole response has been sent.
         let hold_permit = move |frame: Frame<Bytes>| {
             let _permit = permit.clone();
             frame.map_data(|data| Bytes::from_owner(Unsent { data, _permit }))
         };
-        let response = response.map_err(late)??;
         Ok(response.map(|body| Body::new(body.map_frame(hold_permit))))
     }
 
@@ -175,6 +188,7 @@ impl Call {
             unread: Bytes::new(),
             buffered: self.method.buffered.empty_permit(self.holder.clone()),
         };
+
         if !self.method.auth.client_stream {
             let message = messages.next().await?.unwrap_or_default();
             messages.expect_end().await?;
@@ -182,7 +196,9 @@ impl Call {
             let Ok(response) = inner.call(request).await;
             return Ok(response);
         }
-        // A forwarded call reports a failed body as a lost connection, so the cause is kept here.
+
+        // A client stream is checked message by message. The proxy would report a rejected message as
+        // a lost connection, so remember the real cause.
         let refusal = Arc::new(OnceLock::new());
         let state = (messages, refusal.clone());
         let frames = stream::try_unfold(state, |(mut messages, refusal)| async move {
@@ -191,23 +207,29 @@ impl Call {
             })?;
             Ok::<_, Status>(message.map(|message| (Frame::data(message), (messages, refusal))))
         });
+
         let mut frames = Box::pin(frames.peekable());
         if self.holder.is_some() {
-            // Until its first message, a stream takes no buffers of the service or the leader.
+            // Wait for the first message, so that an idle stream ties up no buffers in the service
+            // or on the leader.
             frames.as_mut().peek().await;
         }
+
         let request = Request::from_parts(head, Body::new(StreamBody::new(frames)));
         let Ok(response) = inner.call(request).await;
-        let refusal = refusal.get().cloned().filter(is_refusal);
-        refusal.map_or(Ok(response), Err)
+        match refusal.get() {
+            Some(status) if is_refusal(status) => Err(status.clone()),
+            _ => Ok(response),
+        }
     }
 }
 
-/// Reduces the head of a request on an untrusted connection to what the manager reads, since
-/// thousands of its calls may wait. The URI alone would pin the buffer of all decoded headers.
+/// Drops the parts of an untrusted request's head that the manager does not read, to save memory
+/// while thousands of calls wait. The original URI alone would pin the buffer of all its headers.
 pub(super) fn trim_head<B>(request: &mut Request<B>) {
     let method = roles::lookup(request.uri().path());
     *request.uri_mut() = Uri::from_static(method.map_or("/", |method| method.path));
+
     let headers = std::mem::take(request.headers_mut());
     for name in UNTRUSTED_METADATA {
         if let Some(value) = headers.get(name)
@@ -251,6 +273,7 @@ impl Messages {
         if !self.has_data().await? {
             return Ok(None);
         }
+
         let limits = self.call.method.limits;
         let mut message = Vec::new();
         self.read(&mut message, PREFIX_BYTES).await?;
@@ -261,22 +284,36 @@ impl Messages {
                 limits.bytes
             )));
         }
+
         self.reserve(length)?;
         self.read(&mut message, length).await?;
-        // An item takes at least one byte, and a trusted caller is charged for none.
+
+        // A trusted caller is not charged for items, and each item takes at least one byte. So a
+        // message this short is within the item limit, and need not be scanned.
         if self.call.holder.is_none() && length <= limits.items {
             return Ok(Some(message.into()));
         }
-        let (request_type, encoded) = (&self.call.method.request_type, &message[PREFIX_BYTES..]);
-        let items = count_items(request_type, encoded, limits.items, DEPTH_MAX);
+        let request_type = &self.call.method.request_type;
+        let items = count_items(
+            request_type,
+            &message[PREFIX_BYTES..],
+            limits.items,
+            DEPTH_MAX,
+        );
         let decoded_bytes = length + items.unwrap_or(0).min(limits.items) * ITEM_BYTES;
+
         // The only message of a unary call was charged once when the call started.
         let requests = usize::from(self.call.method.auth.client_stream);
         let requests = requests + decoded_bytes / SMALL_MESSAGE_BYTES;
         self.call.throttle(requests).await?;
+
         // A message is refused only after it is charged, because it cost as much as a valid one.
-        let malformed = || Status::invalid_argument("request is not a valid protobuf message");
-        if items.ok_or_else(malformed)? > limits.items {
+        let Some(items) = items else {
+            return Err(Status::invalid_argument(
+                "request is not a valid protobuf message",
+            ));
+        };
+        if items > limits.items {
             return Err(Status::resource_exhausted(format!(
                 "request has more than {} list items",
                 limits.items
@@ -330,10 +367,10 @@ impl Messages {
 
 /// Counts the items of all lists and maps in a message, at any depth.
 pub(crate) fn items_of<M: prost::Name>(message: &M) -> usize {
-    let descriptor = DESCRIPTORS.get_message_by_name(&M::full_name());
-    let count =
-        |descriptor| count_items(&descriptor, &message.encode_to_vec(), usize::MAX, DEPTH_MAX);
-    descriptor.and_then(count).unwrap_or_default()
+    let Some(descriptor) = DESCRIPTORS.get_message_by_name(&M::full_name()) else {
+        return 0;
+    };
+    count_items(&descriptor, &message.encode_to_vec(), usize::MAX, DEPTH_MAX).unwrap_or_default()
 }
 
 /// Counts the items of all lists and maps in an encoded message, at any depth. Returns `None` if it
@@ -351,6 +388,7 @@ fn count_items(
         let Some(field) = message.get_field(number) else {
             continue;
         };
+
         let is_item = field.is_list() || field.is_map();
         items += match field.kind() {
             Kind::Message(inner) => usize::from(is_item) + count_items(&inner, value, max, depth)?,
@@ -397,6 +435,7 @@ impl Service<Request<Body>> for Limited {
         let (Some(method), Some(caller)) = (method, request.extensions().get::<Caller>()) else {
             return Box::pin(async { Ok(Status::unimplemented("").into_http()) });
         };
+
         let holder = Holder::untrusted(caller);
         let inner = self.inner.clone();
         Box::pin(async move { Ok(Call { method, holder }.serve(request, inner).await) })

@@ -39,6 +39,7 @@ impl MethodMetrics {
                     .map(|method| (method.path, OnceLock::new()))
                     .collect()
             });
+
         METHODS
             .get(path)?
             .get_or_init(|| registered(MethodMetrics::register(roles::lookup(path)?)))
@@ -57,6 +58,7 @@ impl MethodMetrics {
             (false, true) => "server_stream",
             (true, true) => "bidi_stream",
         };
+
         let opts = |metric: &str, help: &str| {
             Opts::new(metric, help)
                 .const_label("grpc_type", kind)
@@ -69,6 +71,7 @@ impl MethodMetrics {
             "grpc_server_handling_seconds",
             "Latency of unary RPCs",
         ));
+
         Ok(MethodMetrics {
             started: counter("grpc_server_started_total", "RPCs started")?,
             handled: prometheus::register_int_counter_vec!(handled, &["grpc_code"])?,
@@ -157,6 +160,7 @@ impl MessageCounter {
         loop {
             let skipped = self.payload_left.min(data.len());
             self.payload_left -= skipped;
+
             let Some((byte, rest)) = data[skipped..].split_first() else {
                 return messages;
             };
@@ -192,12 +196,14 @@ where
         let Some(method) = MethodMetrics::get(request.uri().path()) else {
             return self.0.call(request).boxed();
         };
+
         method.started.inc();
         let call = Call {
             method,
             start: Instant::now(),
             code: Code::Cancelled,
         };
+
         let mut messages = MessageCounter::default();
         let request = request.map(|body| {
             Body::new(body.map_frame(move |frame| {
@@ -207,6 +213,7 @@ where
                 frame
             }))
         });
+
         self.0
             .call(request)
             .map_ok(|response| call.attach(response))

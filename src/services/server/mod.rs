@@ -63,7 +63,7 @@ pub use accept::{Listener, ServeError, bind_remote};
 pub(super) const PREFIX_BYTES: usize = 5;
 /// Time for the in-flight calls of a connection that has expired or whose server stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// The same for an [`InterimServer`], which delays the start of a manager meanwhile.
+/// Like [`DRAIN_TIMEOUT`], for an [`InterimServer`]. It is short, because it delays a manager's start.
 const INTERIM_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -88,7 +88,8 @@ impl InterimServer {
     ) -> Self {
         let stopping = CancellationToken::new();
         let authorizer = Arc::new(Authorizer::new(security.clone(), |_| Ok(false)));
-        let (routes, stop) = (routes(&stopping), stopping.clone());
+        let routes = routes(&stopping);
+        let stop = stopping.clone();
         let serving = tokio::spawn(serve(
             listener, security, authorizer, None, routes, None, stop,
         ));
@@ -118,6 +119,7 @@ pub async fn serve(
     let close_all = CancellationToken::new();
     // Connections run in their own tasks, which must also end if this one is aborted.
     let _close_on_abort = close_all.clone().drop_guard();
+
     let backlog = proxy.as_ref().map(|proxy| proxy.backlog.clone());
     let inner = routes.prepare();
     let inner = Limited::new(BoxCloneSyncService::new(Proxied { proxy, inner }));
@@ -125,21 +127,27 @@ pub async fn serve(
         .layer_fn(metrics::MetricsService)
         .map_response(errors::truncate_status)
         .service(Authorized { authorizer, inner });
-    let (tasks, close) = (TaskTracker::new(), close_all.child_token());
+
+    let tasks = TaskTracker::new();
     let mut incoming = accept::incoming(
         &tasks,
         listener,
         security,
         raft_runtime,
         backlog.unwrap_or_default(),
-        close,
+        close_all.child_token(),
         stop.clone(),
     );
+
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
         let connection = accepted.connection;
-        let (stop, close) = (stop.clone(), connection.close.clone());
-        let (limits, service) = (accepted.limits, TowerToHyperService::new(service.clone()));
-        // Unlike a tower layer, this runs before the stream waits for its first turn.
+        let limits = accepted.limits;
+        let stop = stop.clone();
+        let close = connection.close.clone();
+
+        // Unlike a tower layer, this runs before the request is queued for fair scheduling, so a
+        // waiting request has already been trimmed.
+        let service = TowerToHyperService::new(service.clone());
         let service = service_fn(move |mut request: http::Request<Incoming>| {
             if !limits.is_trusted {
                 trim_head(&mut request);
@@ -147,13 +155,18 @@ pub async fn serve(
             request.extensions_mut().insert(connection.clone());
             hyper::service::Service::call(&service, request.map(Body::new))
         });
+
         let serve_connection = async move {
             let transport = TokioIo::new(accepted.transport);
-            let turns = (!limits.is_trusted)
-                .then(|| accepted.permit.turns())
-                .flatten();
+            let turns = if limits.is_trusted {
+                None
+            } else {
+                accepted.permit.turns()
+            };
             let server = http2_server(limits, StreamExecutor(turns.clone()));
             let mut serving = pin!(server.serve_connection(transport, service));
+
+            // When the server stops or the connection expires, let the calls in flight finish.
             let expiry = limits.lifetime.map(|life| Instant::now() + life);
             let drained = async {
                 tokio::select! {
@@ -174,6 +187,7 @@ pub async fn serve(
         };
         tasks.spawn_on(serve_connection, &accepted.runtime);
     }
+
     drop(incoming);
     tasks.close();
     tasks.wait().await;

@@ -15,7 +15,7 @@ use crate::identity::Caller;
 
 /// Maximum number of callers that a [`RateLimiter`] tracks.
 const RATED_CALLERS_MAX: usize = 65_536;
-/// The factor by which a caller's part shrinks in the last quarter of a [`Quota`].
+/// The factor by which the per-caller limit shrinks once a [`Quota`] is three quarters used.
 const SCARCE_DIVISOR: usize = 32;
 
 /// The caller that a permit or a request is charged to.
@@ -41,8 +41,10 @@ impl Holder {
 
     /// Returns the holder for a worker or an anonymous caller, and `None` for any other.
     pub(crate) fn untrusted(caller: &Caller) -> Option<Holder> {
+        if caller.local {
+            return None;
+        }
         match caller.role {
-            _ if caller.local => None,
             Some(NodeRole::Manager) => None,
             Some(NodeRole::Worker) => Some(Holder::Node(caller.node_id.clone())),
             None => {
@@ -80,12 +82,15 @@ impl RateLimiter {
     pub(crate) fn charge(&self, holder: &Option<Holder>, amount: usize) {
         let mut periods = self.periods.lock();
         let now = Instant::now();
-        // The oldest period is first, since only its start changes the order.
+
+        // Drop expired periods, and the oldest if the table is full. Lookups only peek, so the LRU
+        // order is the order in which the periods began.
         while periods.len() >= RATED_CALLERS_MAX
             || periods.peek_lru().is_some_and(|(_, (end, _))| *end <= now)
         {
             periods.pop_lru();
         }
+
         match periods.peek_mut(holder) {
             Some((_, used)) => *used += amount,
             None => drop(periods.push(holder.clone(), (now + self.period, amount))),
@@ -101,7 +106,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// The time whose work can be done at once after a pause.
+    /// The burst size: after an idle period, this much time's worth of work runs without delay.
     const BURST: Duration = Duration::from_secs(16);
 
     pub(crate) fn new(per_second: usize) -> Pace {
@@ -138,7 +143,7 @@ pub(crate) struct Quota {
 struct Usage {
     total: usize,
     by_holder: HashMap<Holder, usize>,
-    /// Only for the holders that have asked; see [`Permit::turns`].
+    /// The fair-scheduling queues, created on demand by [`Permit::turns`].
     turns: HashMap<Holder, Turns>,
 }
 
@@ -180,7 +185,8 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Returns the queue that all permits of this holder share. The permit must not be empty.
+    /// Returns the fair-scheduling queue of this permit's holder. The permit must not be empty, or
+    /// the queue would never be removed.
     pub(crate) fn turns(&self) -> Option<Turns> {
         let holder = self.holder.clone()?;
         let mut usage = self.quota.usage.lock();
@@ -193,10 +199,12 @@ impl Permit {
         if increase == 0 {
             return true;
         }
+
         let mut usage = self.quota.usage.lock();
         if usage.total + increase > self.quota.max {
             return false;
         }
+
         if let Some(holder) = &self.holder {
             let holder_usage = usage.by_holder.get(holder).copied().unwrap_or(0) + increase;
             let is_scarce = usage.total + increase > self.quota.max - self.quota.max / 4;
@@ -206,6 +214,7 @@ impl Permit {
             }
             usage.by_holder.insert(holder.clone(), holder_usage);
         }
+
         usage.total += increase;
         self.amount = amount;
         true
@@ -217,6 +226,7 @@ impl Drop for Permit {
         if self.amount == 0 {
             return;
         }
+
         let mut usage = self.quota.usage.lock();
         usage.total -= self.amount;
         if let Some(holder) = &self.holder

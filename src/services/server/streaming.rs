@@ -56,8 +56,10 @@ async fn decode<T: Message + Default + 'static>(
     let (parts, body) = request.into_parts();
     let mut messages =
         Streaming::new_request(ProstDecoder::default(), body, None, Some(MESSAGE_BYTES_MAX));
-    let message = messages.message().await?;
-    let message = message.ok_or_else(|| Status::internal("missing request message"))?;
+    let Some(message) = messages.message().await? else {
+        return Err(Status::internal("missing request message"));
+    };
+
     // Read the request to its end. Dropping it unfinished would reset the HTTP/2 stream.
     messages.trailers().await?;
     Ok(Request::from_http(http::Request::from_parts(
@@ -69,12 +71,14 @@ fn respond<T: Message + 'static>(
     response: Response<impl Stream<Item = Result<T, Status>> + Send + 'static>,
 ) -> http::Response<Body> {
     let (metadata, messages, _) = response.into_parts();
+
     // The first `Err(status)` becomes the trailers, which end the body. A stream that ends without
     // an error also needs trailers, so an `Err` with status `OK` is appended.
     let frames = messages
         .map(|message| encode(&message?))
         .chain(stream::once(async { Err(Status::ok("")) }))
         .map(|encoded| encoded.map(Frame::data).or_else(|status| trailers(&status)));
+
     let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
     *response.headers_mut() = metadata.into_headers();
     response
@@ -84,8 +88,9 @@ fn respond<T: Message + 'static>(
 }
 
 fn encode(message: &impl Message) -> Result<Bytes, Status> {
-    let too_large = || Status::resource_exhausted("response message exceeds 4 GiB");
-    let length = u32::try_from(message.encoded_len()).map_err(|_| too_large())?;
+    let length = u32::try_from(message.encoded_len())
+        .map_err(|_| Status::resource_exhausted("response message exceeds 4 GiB"))?;
+
     let mut frame = Vec::with_capacity(PREFIX_BYTES + length as usize);
     frame.put_u8(0); // Not compressed.
     frame.put_u32(length);

@@ -36,7 +36,8 @@ const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Default)]
 pub(crate) struct Turns {
     polls: Arc<Mutex<()>>,
-    /// A queue of its own, so that admitted handshakes do not wait behind the others.
+    /// The queue for [`Admission`]. It is separate from `polls`, so that a client's admitted
+    /// handshakes do not wait behind those that are still rate-limited.
     admissions: Arc<Mutex<()>>,
 }
 
@@ -45,6 +46,7 @@ pub(crate) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
     let Some(turns) = turns else {
         return future.await;
     };
+
     loop {
         let turn = turns.polls.lock().await;
         tokio::task::yield_now().await;
@@ -52,6 +54,7 @@ pub(crate) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
             return output;
         }
         drop(turn);
+
         // `future` has registered this task's waker.
         futures::pending!();
     }
@@ -124,6 +127,7 @@ impl Admission {
         let Ok(token) = timeout(ADMISSION_WAIT_MAX, token).await else {
             return false;
         };
+
         let refill = self.refills.clone().acquire_owned();
         let backlog = self.backlog.clone();
         tokio::spawn(async move {

@@ -58,6 +58,7 @@ impl HttpBody for RelayedBody {
         let Some(inner) = &mut self.inner else {
             return Poll::Ready(None);
         };
+
         match Pin::new(inner).poll_frame(context) {
             Poll::Ready(Some(Err(error))) => self.end_with(&Status::unavailable(format!(
                 "lost connection to the leader: {}",

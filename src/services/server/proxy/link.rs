@@ -85,10 +85,12 @@ impl LeaderLink {
             let headers = request.headers_mut();
             headers.entry(METADATA_EPOCH).or_insert(epoch.into());
         }
+
         let connection = match self.connection(peer).await {
             Ok(connection) => connection,
             Err(reason) => return SendOutcome::NotDelivered(reason),
         };
+
         let mut channel = connection.channel.clone();
         let response = async { channel.ready().await?.call(request).await };
         let given_up = async {
@@ -107,6 +109,7 @@ impl LeaderLink {
                 return SendOutcome::Unknown(peer.deposed_message());
             }
         };
+
         match result {
             Ok(response) => SendOutcome::Response(response, connection.deposed),
             Err(error) => {
@@ -118,8 +121,8 @@ impl LeaderLink {
                 if maybe_delivered(&error) {
                     SendOutcome::Unknown(reason)
                 } else {
-                    // Any caller can make its own call fail, as with a short deadline. That must
-                    // not open another connection.
+                    // Only this case discards the connection. Any caller can cause the other
+                    // errors, as with a short deadline, and must not be able to force a redial.
                     connection.stale.cancel();
                     SendOutcome::NotDelivered(reason)
                 }
@@ -137,6 +140,7 @@ impl LeaderLink {
         {
             return Ok(connection.clone());
         }
+
         // The dial holds the lock, so dialing an unresponsive old leader would block calls to the
         // new leader. Abort the dial as soon as `peer` is not the leader.
         let channel = tokio::select! {
@@ -146,18 +150,21 @@ impl LeaderLink {
                 connected.map_err(|error| error.to_string())?
             }
         };
+
         let connection = LeaderConnection {
             peer: peer.clone(),
             channel,
             deposed: self.shutdown.token().child_token(),
             stale: CancellationToken::new(),
         };
+
         // Cancel the old connection's calls only if the leader changed. Otherwise they may succeed.
         if let Some(old) = slot.replace(connection.clone())
             && old.peer != connection.peer
         {
             old.deposed.cancel();
         }
+
         tokio::spawn(watch_leader(
             self.leader.clone(),
             connection.peer.raft_id,
@@ -210,6 +217,7 @@ fn maybe_delivered(error: &(dyn Error + 'static)) -> bool {
     let is_excluded = |error: &h2::Error| {
         error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
     };
+
     !std::iter::successors(Some(error), |&error| error.source()).any(|cause| {
         cause.is::<tonic::ConnectError>()
             || cause.downcast_ref().is_some_and(hyper::Error::is_canceled)

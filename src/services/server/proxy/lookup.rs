@@ -18,7 +18,7 @@ use crate::services::members::{Group, ReadFrom};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a call that has no response yet checks that the leader is reachable.
 const REACHABILITY_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The shortest time without a leader after which calls fail. A manager restarts in less.
+/// Minimum time without a leader before calls fail. It is long enough for a manager to restart.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
 /// Time that a call may wait for a leader beyond the election timeout. Quorum loss fails sooner;
 /// this limit covers a new leader that is slow to become ready.
@@ -74,6 +74,7 @@ impl LeaderLookup {
             election_timeout,
             explain: Box::new(explain),
         });
+
         tokio::spawn(track_leadership(Arc::downgrade(&shared), leadership));
         LeaderLookup { shared }
     }
@@ -134,7 +135,7 @@ impl LeaderLookup {
             let members = self.shared.group.members().unwrap_or_default();
             if members
                 .iter()
-                .any(|it| it.raft_id == raft_id && !it.reachable)
+                .any(|member| member.raft_id == raft_id && !member.reachable)
             {
                 return;
             }
@@ -150,6 +151,7 @@ impl LeaderLookup {
             if let Some(route) = self.shared.try_route(state, path)? {
                 return Ok(route);
             }
+
             if Instant::now() >= deadline {
                 return Err(Status::unavailable(
                     "timed out waiting for a leader; try again",
@@ -167,6 +169,7 @@ impl Shared {
             Leadership::Leader { .. } => return Ok(Some(Route::Local)),
             Leadership::Follower { leader } => leader,
         };
+
         let Some(members) = self.group.members() else {
             let text = RaftError::NoRaftMember.to_string();
             return Err(if path.ends_with("/Join") {
@@ -175,9 +178,11 @@ impl Shared {
                 Status::unavailable(text)
             });
         };
+
         match leader {
             // This manager has been elected, but is not ready to serve yet.
             Some(id) if id == self.group.raft_id() => Ok(None),
+
             // If the leader's address is unknown, wait for it to arrive through the raft log.
             // Also wait while the leader is unreachable: if it has died, a write that was sent to it
             // would end with an unknown outcome, whereas one that waits goes to its successor.
@@ -186,6 +191,7 @@ impl Shared {
                 let leader = leader.filter(|leader| leader.reachable);
                 Ok(leader.map(|MemberView { addr, .. }| Route::Leader(Peer { raft_id, addr })))
             }
+
             // Serve the join without a leader. The caller may be the only other member: a Docker
             // Engine that cannot vote until the response tells it its raft ID.
             None if self.is_quorum_lost(&members)
@@ -205,13 +211,14 @@ impl Shared {
         *since = is_leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// Returns whether to stop waiting for a leader. Silent managers may only be stalled, and get
-    /// an election timeout. Those that are known to be stopped do not.
+    /// Returns whether to stop waiting for a leader. Silent managers may only be stalled, so the wait
+    /// lasts an election timeout, unless too many managers are known to have stopped.
     fn is_quorum_lost(&self, members: &[MemberView]) -> bool {
         let mut delay = LOST_QUORUM_MIN;
         if MemberView::is_quorum(members, |member| !member.stopped) {
             delay = delay.max(self.election_timeout);
         }
+
         let since = *self.leaderless_since.lock();
         since.is_some_and(|since| since.elapsed() > delay)
     }

@@ -100,11 +100,14 @@ impl Proxy {
     }
 
     fn link_for(&self, method: &MethodAuth, caller: Option<&Caller>) -> &LeaderLink {
-        match rpc_name(method.path) {
-            _ if caller.is_none_or(|caller| caller.role.is_none()) => &self.anonymous_link,
-            "PublishLogs" | "SubscribeLogs" => &self.log_link,
-            _ if method.path.contains(".Control/List") => &self.list_link,
-            _ => &self.link,
+        if caller.is_none_or(|caller| caller.role.is_none()) {
+            &self.anonymous_link
+        } else if matches!(rpc_name(method.path), "PublishLogs" | "SubscribeLogs") {
+            &self.log_link
+        } else if method.path.contains(".Control/List") {
+            &self.list_link
+        } else {
+            &self.link
         }
     }
 
@@ -134,6 +137,7 @@ fn leader_only_method<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
     if !connection.local {
         return method.forward_remote.then_some(method);
     }
+
     let wants_local = request
         .headers()
         .get(METADATA_READ)
@@ -152,7 +156,7 @@ fn is_session(path: &str) -> bool {
 
 fn is_read(path: &str) -> bool {
     const VERBS: [&str; 4] = ["Get", "List", "Explain", "Check"];
-    // The next word must follow the verb: `ListenSubscriptions` is no list.
+    // The verb must be a whole word, so that `ListenSubscriptions` does not count as a list.
     let mut objects = VERBS
         .iter()
         .filter_map(|verb| rpc_name(path).strip_prefix(verb));
@@ -185,6 +189,7 @@ fn is_idempotent(path: &str) -> bool {
 fn forwarded_head(incoming: &Parts, connection: &Connection) -> Result<Parts, Status> {
     let mut head = incoming.clone();
     head.extensions.clear();
+
     if connection.local {
         forwarded::strip_metadata(&mut head.headers);
         head.headers.remove(METADATA_READ);
@@ -215,19 +220,23 @@ impl Proxy {
     ) -> Result<Outcome, Status> {
         let (parts, incoming) = request.into_parts();
         let message = incoming.collect().await?.to_bytes();
+
         for _ in 0..READ_ATTEMPTS_MAX {
             let request = body::request(parts.clone(), message.clone());
             let request = match self.forward(method, request).await? {
                 Outcome::Local(request) => request,
                 forwarded => return Ok(forwarded),
             };
+
             let term = self.leader.term();
             let Ok(response) = inner.call(request).await;
             if is_local_read_response(&response) {
                 continue;
             }
-            // A service that names its source has confirmed it. Callers without a certificate
-            // must not cause raft messages, and can read only the root certificate.
+
+            // A service that sets this header has confirmed the leadership itself. Calls that need no
+            // certificate are not confirmed: they must not cause raft messages, and can read only the
+            // root certificate.
             let needs_confirmation =
                 !response.headers().contains_key(METADATA_READ) && !method.insecure;
             if !needs_confirmation || self.leader.confirm(term).await? == ReadFrom::Leader {
@@ -249,12 +258,14 @@ impl Proxy {
         let Route::Leader(mut peer) = self.leader.route(path, deadline).await? else {
             return Ok(Outcome::Local(request));
         };
+
         let (parts, incoming) = request.into_parts();
-        let connection = parts.extensions.get::<Connection>();
-        let connection =
-            connection.ok_or_else(|| Status::internal("request has no connection information"))?;
+        let Some(connection) = parts.extensions.get::<Connection>() else {
+            return Err(Status::internal("request has no connection information"));
+        };
         let head = forwarded_head(&parts, connection)?;
         let link = self.link_for(method, parts.extensions.get());
+
         // A client stream cannot be retried.
         if method.client_stream {
             let request = Request::from_parts(head, incoming);
@@ -275,11 +286,13 @@ impl Proxy {
             Repeat::Unsafe
         };
         loop {
+            // Subscribe before sending, so that a leader change during the call ends the retry delay.
             let mut changes = self.leader.changes();
             let request = body::request(head.clone(), message.clone());
             let entry = self.enter_backlog(path);
             let outcome = link.send(&peer, request, repeat).await;
             drop(entry);
+
             let reason = match outcome {
                 SendOutcome::Response(response, _) if is_from_non_leader(&response) => {
                     peer.deposed_message()
@@ -297,6 +310,7 @@ impl Proxy {
                     )));
                 }
             };
+
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(Status::unavailable(reason));
             }
@@ -375,13 +389,18 @@ where
         let (Some(proxy), Some(method)) = (&self.proxy, leader_only_method(&request)) else {
             return Either::Left(self.inner.call(request));
         };
+
+        // Even on the leader, reads need their leadership confirmed, and session requests must be
+        // counted in the backlog.
         if proxy.leader.is_leader() && !is_read(method.path) && !is_session(method.path) {
             return Either::Left(self.inner.call(request));
         }
+
         let proxy = proxy.clone();
         // Take the service that was polled ready and leave a clone.
         let fresh = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, fresh);
+
         Either::Right(Box::pin(async move {
             let outcome = if is_read(method.path) {
                 proxy.read_on_leader(method, request, &mut inner).await
