@@ -18,7 +18,8 @@ use crate::storage::{Batch, By, Query, Source as _, Store, StoreError, Tx};
 /// Call it before the leader's services start. It can be repeated until they have.
 ///
 /// `engine_id` is the Docker Engine that was paired with this manager in the restored state. This
-/// host may be a replacement, so tasks [wait](awaited) until that Engine's volumes have been copied.
+/// host may be a replacement, so tasks [wait](awaited) until that Engine's volumes have been
+/// copied.
 pub(crate) async fn begin_restore(
     store: &Store,
     engine_id: Option<&str>,

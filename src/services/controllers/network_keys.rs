@@ -43,7 +43,8 @@ const INTERIM_KEY_GAP: u64 = 1 << 16;
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations. By then an Engine has the new keys or is no longer ready.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(60);
-/// Maximum time for which a disconnected Engine delays replacing the keys that a removed node knows.
+/// Maximum time for which a disconnected Engine delays replacing the keys that a removed node
+/// knows.
 const ABSENCE_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks. A new leader also waits this long before its first check, so that
 /// nodes can reconnect before a rotation.

@@ -27,7 +27,8 @@ use crate::storage::{
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum time for which the whole cluster waits for nodes to stop the containers that the backup
-/// does not know. With the time that the control loops need to load, the delay is under two minutes.
+/// does not know. With the time that the control loops need to load, the delay is under two
+/// minutes.
 const STOPPING_TIME_MAX: Duration = Duration::from_secs(110);
 
 /// Advances the restore until it has ended. Returns at once if there is none, because a restore
@@ -67,8 +68,8 @@ async fn advance(store: &Store) -> Result<(), StoreError> {
 
 /// Decides whether the cluster resumes by itself, once every node has reported.
 ///
-/// The decision is made only once. Otherwise the cluster could resume in the middle of an operator's
-/// repairs, just because an unknown container has exited.
+/// The decision is made only once. Otherwise the cluster could resume in the middle of an
+/// operator's repairs, just because an unknown container has exited.
 async fn compare(store: &Store) -> Result<(), StoreError> {
     let nodes = read(store, restore::nodes).await?;
     if nodes.iter().any(|node| node.is_awaited()) {

@@ -273,7 +273,8 @@ impl Swim {
             }
         }
 
-        // A probe without an ack is retried through other members before its target becomes suspect.
+        // A probe without an ack is retried through other members before its target becomes
+        // suspect.
         if let Some(probe) = &mut self.probe
             && probe.indirect_at.take_if(|at| *at <= now).is_some()
         {

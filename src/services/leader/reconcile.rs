@@ -131,7 +131,8 @@ pub(crate) async fn drive<R: Reconciler>(
 }
 
 /// Like [`drive`], but the caller supplies the initial load. `loading` yields the loaded reconciler
-/// and the applied index of its view. `events` must have been subscribed before that view was taken.
+/// and the applied index of its view. `events` must have been subscribed before that view was
+/// taken.
 pub(super) async fn drive_from<R: Reconciler>(
     term: Term,
     ready: Ready,

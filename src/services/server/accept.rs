@@ -63,8 +63,8 @@ pub(crate) struct ConnectionLimits {
     /// `window_bytes`.
     pub stream_window_bytes: u32,
     pub window_bytes: u32,
-    /// Whether the client is exempt from fair scheduling ([`in_turns`]) and from the limit on stream
-    /// errors.
+    /// Whether the client is exempt from fair scheduling ([`in_turns`]) and from the limit on
+    /// stream errors.
     pub is_trusted: bool,
     /// Time after which the client is told to reconnect.
     pub lifetime: Option<Duration>,
@@ -317,7 +317,8 @@ impl Acceptor {
         enable_keepalive(&stream)?;
         limit_retransmission_delay(&stream);
 
-        // Limit how much an unauthenticated client can send, and lift the limit after the handshake.
+        // Limit how much an unauthenticated client can send, and lift the limit after the
+        // handshake.
         let tls = TlsAcceptor::from(self.security.server_config());
         let (reader, writer) = stream.into_split();
         let stream = tokio::io::join(reader.take(HANDSHAKE_BYTES_MAX), writer);

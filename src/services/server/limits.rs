@@ -197,8 +197,8 @@ impl Call {
             return Ok(response);
         }
 
-        // A client stream is checked message by message. The proxy would report a rejected message as
-        // a lost connection, so remember the real cause.
+        // A client stream is checked message by message. The proxy would report a rejected message
+        // as a lost connection, so remember the real cause.
         let refusal = Arc::new(OnceLock::new());
         let state = (messages, refusal.clone());
         let frames = stream::try_unfold(state, |(mut messages, refusal)| async move {

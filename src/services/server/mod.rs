@@ -63,7 +63,8 @@ pub use accept::{Listener, ServeError, bind_remote};
 pub(super) const PREFIX_BYTES: usize = 5;
 /// Time for the in-flight calls of a connection that has expired or whose server stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Like [`DRAIN_TIMEOUT`], for an [`InterimServer`]. It is short, because it delays a manager's start.
+/// Like [`DRAIN_TIMEOUT`], for an [`InterimServer`]. It is short, because it delays a manager's
+/// start.
 const INTERIM_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);

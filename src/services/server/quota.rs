@@ -98,7 +98,8 @@ impl RateLimiter {
     }
 }
 
-/// A limit on the average rate of one client's work, which delays the client instead of refusing it.
+/// A limit on the average rate of one client's work, which delays the client instead of refusing
+/// it.
 pub(crate) struct Pace {
     per_second: usize,
     /// The time until which the earlier work has used up the rate.

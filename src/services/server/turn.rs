@@ -2,7 +2,8 @@
 //!
 //! The runtime is fair among tasks, so a client with a thousand busy connections and streams would
 //! delay raft messages and heartbeats by a thousand polls. Instead the tasks of one client take
-//! turns, and each turn begins after the other ready tasks have run. Idle processors are still used.
+//! turns, and each turn begins after the other ready tasks have run. Idle processors are still
+//! used.
 //!
 //! That does not help against thousands of clients, as when all nodes reconnect after the loss of
 //! a leader. Their handshakes would keep the managers from electing another, so they also pass an
@@ -65,8 +66,8 @@ pub(crate) async fn in_turns<F: Future + Unpin>(turns: Option<Turns>, mut future
 ///
 /// Nodes must not be admitted faster than the leader registers them. Suppose that a follower admits
 /// 250 nodes a second, and the leader registers 150. The requests pile up on their way, until each
-/// node has given up before its answer arrives. Heartbeats wait in the same queue, so the nodes that
-/// have a session lose it too, and all of them come back for another handshake.
+/// node has given up before its answer arrives. Heartbeats wait in the same queue, so the nodes
+/// that have a session lose it too, and all of them come back for another handshake.
 #[derive(Clone, Default)]
 pub(super) struct Backlog(watch::Sender<usize>);
 

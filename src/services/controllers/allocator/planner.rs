@@ -161,9 +161,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns virtual IPs for a task of an old revision, in the networks that its service no longer
-    /// uses. After a rollback the task keeps running, and the service adopts these addresses. If a
-    /// subnet is full, the task runs without a virtual IP there.
+    /// Returns virtual IPs for a task of an old revision, in the networks that its service no
+    /// longer uses. After a rollback the task keeps running, and the service adopts these
+    /// addresses. If a subnet is full, the task runs without a virtual IP there.
     pub(crate) fn former_virtual_ips(
         &mut self,
         service: &ServiceInput,

@@ -64,7 +64,8 @@ pub(super) struct State {
     /// The addresses and ports chosen so far by the running call of [`State::plan`]. They are in
     /// the ledger, so that none is chosen twice, and are removed from it before the call returns.
     tentative_claims: Vec<Claim>,
-    /// The results of [`State::preferred_nodes`] in this plan, by the IDs of the nearly full networks.
+    /// The results of [`State::preferred_nodes`] in this plan, by the IDs of the nearly full
+    /// networks.
     preferred_cache: HashMap<Vec<String>, Vec<String>>,
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
@@ -646,8 +647,8 @@ impl State {
             .as_ref()
             .map(|error| (error.to_string(), error.lack()));
 
-        // List all full networks, not just the first. Stopping the task that this one replaces helps
-        // only if that frees an address in each of them.
+        // List all full networks, not just the first. Stopping the task that this one replaces
+        // helps only if that frees an address in each of them.
         let mut full_network_ids = Vec::new();
         if let Wait::TaskCapacity(first) = &blocked.wait {
             full_network_ids.push(first.clone());
@@ -688,8 +689,9 @@ impl State {
         })
     }
 
-    /// Returns the nodes that a task should prefer because one of its networks is nearly full: those
-    /// that are already attached, and so need no further address. Empty if no network is that full.
+    /// Returns the nodes that a task should prefer because one of its networks is nearly full:
+    /// those that are already attached, and so need no further address. Empty if no network is that
+    /// full.
     fn preferred_nodes(&mut self, networks: &[Attachment]) -> Vec<String> {
         let is_short = |ipam: &Ipam| ipam.is_short_for_nodes(self.nodes.len(), self.paused_count());
         let short: Vec<String> = networks

@@ -28,8 +28,8 @@ pub(super) enum Call {
 
 /// Returns the calls that a volume needs now. They may be made in any order.
 pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
-    // If an earlier create had an unknown outcome, repeat it even for a volume that is being deleted.
-    // The call is idempotent, and is the only way to learn the ID of the disk to delete.
+    // If an earlier create had an unknown outcome, repeat it even for a volume that is being
+    // deleted. The call is idempotent, and is the only way to learn the ID of the disk to delete.
     if !state::is_created(volume) {
         let is_wanted = !volume.pending_delete || record.may_exist;
         return if is_wanted {
@@ -162,7 +162,8 @@ impl Intent {
             }
             Call::Attach(_) => Ok(Done::Attached(BTreeMap::new())),
 
-            // SwarmKit kept CSI node IDs only in memory, so a removed node's ID may be lost for good.
+            // SwarmKit kept CSI node IDs only in memory, so a removed node's ID may be lost for
+            // good.
             Call::Detach(node) if self.is_node_removed && self.csi_node_id(node).is_err() => {
                 let volume = &spec.annotations().name;
                 tracing::warn!(volume, node, "skipping the detach from an unknown node");
@@ -204,8 +205,8 @@ impl Intent {
         mask(&error.to_string(), values)
     }
 
-    /// Returns the ID by which the plugin knows a node. A missing ID is an error, because CSI treats
-    /// an empty ID as a request to detach from every node.
+    /// Returns the ID by which the plugin knows a node. A missing ID is an error, because CSI
+    /// treats an empty ID as a request to detach from every node.
     fn csi_node_id(&self, node_id: &str) -> Result<String, CallError> {
         let Stored { volume, record } = &self.before;
         record.csi_node_ids.get(node_id).cloned().ok_or_else(|| {

@@ -31,8 +31,8 @@ impl Stored {
         }))
     }
 
-    /// Writes the parts that differ from `old`. A needless write of the volume would make a client's
-    /// update fail with a stale version.
+    /// Writes the parts that differ from `old`. A needless write of the volume would make a
+    /// client's update fail with a stale version.
     pub(super) fn write(self, tx: &mut Tx, old: &Stored) -> Result<(), StoreError> {
         if self.record != old.record {
             tx.put_record(&self.record, &self.volume.id)?;
@@ -123,7 +123,8 @@ impl Facts {
             next.record.is_always_unstaged = false;
         }
 
-        // A removed node can be restored later, so remember that it may still have the volume mounted.
+        // A removed node can be restored later, so remember that it may still have the volume
+        // mounted.
         for status in &volume.publish_status {
             if !self.nodes.contains_key(&status.node_id) {
                 state::note_stale_mount(&mut next.record, status);
@@ -170,8 +171,8 @@ impl Facts {
         }
     }
 
-    /// Publishes the volume again for tasks that were assigned to a node while it was being detached
-    /// from that node.
+    /// Publishes the volume again for tasks that were assigned to a node while it was being
+    /// detached from that node.
     fn add_missing_statuses(&self, volume: &mut Volume) {
         for id in &self.held_on {
             if self.nodes.contains_key(id)

@@ -54,7 +54,8 @@ impl Driver {
         }
     }
 
-    /// Connects to the controller. Concurrent callers share one attempt, and only success is cached.
+    /// Connects to the controller. Concurrent callers share one attempt, and only success is
+    /// cached.
     fn controller(&self) -> Connection {
         let mut connection = self.connection.lock();
         connection.take_if(|attempt| attempt.peek().is_some_and(Result::is_err));
@@ -66,8 +67,8 @@ impl Driver {
             .clone()
     }
 
-    /// Drops the cached controller, so that the next call fetches the capabilities again. The plugin
-    /// may have been replaced.
+    /// Drops the cached controller, so that the next call fetches the capabilities again. The
+    /// plugin may have been replaced.
     fn disconnect(&self) {
         let mut connection = self.connection.lock();
         connection.take_if(|attempt| attempt.peek().is_some());

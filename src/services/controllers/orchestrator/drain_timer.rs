@@ -23,7 +23,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct DrainTimer {
     /// The IDs of the nodes that have a drain record.
     node_ids: BTreeSet<String>,
-    /// The IDs of the nodes whose drain status is still running, or is stale and must be cleaned up.
+    /// The IDs of the nodes whose drain status is still running, or is stale and must be cleaned
+    /// up.
     unfinished_ids: BTreeSet<String>,
     next_check: Option<Instant>,
 }

@@ -102,8 +102,9 @@ pub(crate) struct Pass<M> {
     pub due_tasks: Vec<DueTask>,
     /// Result: the IDs of the tasks to requeue, each with the timer or event that requeues it.
     pub waits: Vec<(String, Wake)>,
-    /// Result: the IDs of the tasks that the next pass should restart. The updater must see a failure
-    /// first, because it may roll the service back and so change the spec of the replacement.
+    /// Result: the IDs of the tasks that the next pass should restart. The updater must see a
+    /// failure first, because it may roll the service back and so change the spec of the
+    /// replacement.
     pub restarts: Vec<String>,
     pub history: RestartHistory,
     pub mode: M,

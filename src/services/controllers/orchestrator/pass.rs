@@ -1,8 +1,8 @@
 //! One pass of an orchestrator: a round of transactions that processes its queued work.
 //!
 //! A pass removes the tasks of deleted services, retries the blocked tasks that are due, advances
-//! updates, handles changed nodes and restarts tasks. It reconciles whole services last, so that the
-//! replacements are counted as replicas. Each step is its own transaction within a batch, and
+//! updates, handles changed nodes and restarts tasks. It reconciles whole services last, so that
+//! the replacements are counted as replicas. Each step is its own transaction within a batch, and
 //! rereads the slot and the service.
 
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! The state machine shared by all service modes.
 //!
 //! An [`Orchestrator`] watches services, tasks and nodes, queues those that need work and processes
-//! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service needs.
+//! them in rounds called [passes](pass). Its [`ServiceMode`] decides how many tasks a service
+//! needs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -141,7 +142,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        // Tasks of deleted services can only be found by a full scan. The other modes use the index.
+        // Tasks of deleted services can only be found by a full scan. The other modes use the
+        // index.
         if M::REMOVES_OWNERLESS_TASKS {
             return load_alone(self, view, now);
         }
@@ -420,7 +422,8 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
     }
 
-    /// Queues the down nodes, after a change that may have ended the volume affinity of their tasks.
+    /// Queues the down nodes, after a change that may have ended the volume affinity of their
+    /// tasks.
     fn recheck_kept_tasks(&mut self) {
         if !M::NODE_BOUND && !self.services.is_empty() {
             let lost = self.keeps_tasks.iter().filter(|(_, keeps)| !**keeps);

@@ -3,7 +3,8 @@
 //! A check reads a service's tasks, and records one of these outcomes:
 //!
 //! - A paused update is complete, because its tasks have recovered.
-//! - The current revision has been tried or has run successfully, which decides the rollback target.
+//! - The current revision has been tried or has run successfully, which decides the rollback
+//!   target.
 //! - All tasks of a service have exited successfully.
 //! - A job has failed and has no restarts left.
 //!
@@ -199,7 +200,8 @@ fn evaluate(
         return Ok((None, NextCheck::Never));
     }
 
-    // An outcome is not stored if the service has changed meanwhile, so always check again after one.
+    // An outcome is not stored if the service has changed meanwhile, so always check again after
+    // one.
     let soon = NextCheck::After(Duration::ZERO);
     if may_have_failed(view, service) {
         return Ok(match run_status(view, service)? {
@@ -210,7 +212,8 @@ fn evaluate(
     }
 
     let proof = stored::proof(view, service)?;
-    // During an update, only the updater may mark the revision as good, which it does on completion.
+    // During an update, only the updater may mark the revision as good, which it does on
+    // completion.
     let goal = if is_in_progress(service) {
         Proof::Tried
     } else {

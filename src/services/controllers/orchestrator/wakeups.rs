@@ -112,8 +112,8 @@ impl Wakeups {
         tasks
     }
 
-    /// Requeues the tasks that a pass found blocked. A task whose blocking object changed during the
-    /// pass is due at once.
+    /// Requeues the tasks that a pass found blocked. A task whose blocking object changed during
+    /// the pass is due at once.
     pub(super) fn settle(&mut self, waits: Vec<(String, Wake)>, now: Instant) {
         for (id, wake) in waits {
             self.schedule(id, wake, now);

@@ -51,7 +51,8 @@ impl Sizes {
         self.0.values().sum()
     }
 
-    /// Returns the raft index below which content must be deleted so that at most `bytes_max` remain.
+    /// Returns the raft index below which content must be deleted so that at most `bytes_max`
+    /// remain.
     fn cutoff(&self, bytes_max: u64) -> u64 {
         let mut total = 0;
         for (end, bytes) in self.0.iter().rev() {

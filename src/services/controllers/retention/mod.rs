@@ -33,8 +33,8 @@ const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
 /// The most edits that one scan collects, to bound its memory.
 const EDITS_MAX: usize = 50_000;
-/// Maximum rounds of size-based eviction per sweep. Under a steady flood of writes, every scan would
-/// find the history too large again, and the sweep would never end.
+/// Maximum rounds of size-based eviction per sweep. Under a steady flood of writes, every scan
+/// would find the history too large again, and the sweep would never end.
 const EVICTION_ROUNDS_MAX: usize = 3;
 /// The size of a row apart from its record: IDs, names, times and encryption.
 const ROW_OVERHEAD_BYTES: u64 = 350;
@@ -178,8 +178,9 @@ impl HistoryScan {
         };
 
         let mut object = ObjectScan::default();
-        // The edits are applied in the reverse of this order. Secret data is thus deleted before the
-        // records that a purge needs to find it, and an expired horizon before its ID is reused.
+        // The edits are applied in the reverse of this order. Secret data is thus deleted before
+        // the records that a purge needs to find it, and an expired horizon before its ID is
+        // reused.
         for part in [Part::Changes, Part::Data, Part::StackHorizons] {
             view.try_each_record(part.query(), |row| {
                 match Row::new(&row.id, row.record) {
@@ -229,7 +230,8 @@ impl HistoryScan {
     }
 
     /// Counts the size of a change record that is kept, and decides whether to keep its spec too. A
-    /// spec's age counts from the change that replaced it, because it is needed to undo that change.
+    /// spec's age counts from the change that replaced it, because it is needed to undo that
+    /// change.
     fn keep_change(
         &mut self,
         object: &mut ObjectScan,
@@ -245,8 +247,8 @@ impl HistoryScan {
         let is_repeated = has_spec
             && !record.spec_digest.is_empty()
             && !object.digests.insert(record.spec_digest.clone());
-        // A spec that a newer record repeats is redundant, except in the record of a removal: undoing
-        // a removal reads only that record.
+        // A spec that a newer record repeats is redundant, except in the record of a removal:
+        // undoing a removal reads only that record.
         let is_redundant = is_repeated && verb != Verb::Remove;
         object.specs += u64::from(has_spec && !is_redundant);
 
@@ -272,8 +274,9 @@ impl HistoryScan {
         );
     }
 
-    /// Keeps or deletes the data of a removed secret or config. The data counts towards the stack of
-    /// its newest change record, and must not outlive that record, which a purge needs to find it.
+    /// Keeps or deletes the data of a removed secret or config. The data counts towards the stack
+    /// of its newest change record, and must not outlive that record, which a purge needs to find
+    /// it.
     fn visit_data(
         &mut self,
         view: &ReadTx,
@@ -370,8 +373,8 @@ impl HistoryScan {
     }
 
     fn push(&mut self, edit: Edit) {
-        // An object's rows are visited newest first and must be deleted oldest first, so a full queue
-        // drops its earliest edits. The next scan finds them again.
+        // An object's rows are visited newest first and must be deleted oldest first, so a full
+        // queue drops its earliest edits. The next scan finds them again.
         if self.edits.len() == EDITS_MAX {
             self.edits.pop_front();
         }

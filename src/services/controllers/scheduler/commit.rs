@@ -58,7 +58,8 @@ pub enum DecisionKind {
     Confirm(Placement),
     /// Record why the task is pending. `node_id` is its preassigned node, or empty.
     KeepPending { node_id: String, reason: String },
-    /// Record that the task waits for another service's update to free resources. `None` clears that.
+    /// Record that the task waits for another service's update to free resources. `None` clears
+    /// that.
     AwaitRoom { service_id: Option<String> },
     /// Shut down a task that was told to stop before it was placed.
     ShutDown,
@@ -212,8 +213,9 @@ fn place(
         claims::reserve(tx, &placement.volumes, &node)?;
         owners::assign(tx, id, &placement.volumes)?;
 
-        // Start a replacement in this transaction if possible. The orchestrator would do so a moment
-        // later, but an Engine pauses for a second if a task changes while it is being prepared.
+        // Start a replacement in this transaction if possible. The orchestrator would do so a
+        // moment later, but an Engine pauses for a second if a task changes while it is being
+        // prepared.
         if task.desired_state == READY {
             let is_in_place = in_place_of.is_some();
             let request = Request::Assigned { id, is_in_place };
@@ -225,8 +227,8 @@ fn place(
     Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }
 
-/// Stops a task on a draining node although its replacement, `id`, is unschedulable. Does nothing if
-/// the drain has been cancelled.
+/// Stops a task on a draining node although its replacement, `id`, is unschedulable. Does nothing
+/// if the drain has been cancelled.
 fn stop_stranded(
     tx: &mut Tx,
     id: &str,
@@ -296,7 +298,8 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     task::is_runnable(task)
 }
 
-/// Marks a task as shut down. Returns false, so that nothing is written, unless it was told to stop.
+/// Marks a task as shut down. Returns false, so that nothing is written, unless it was told to
+/// stop.
 fn shut_down(task: &mut Task, now: Timestamp) -> bool {
     let status = task.status.get_or_insert_default();
     status.state = SHUTDOWN;

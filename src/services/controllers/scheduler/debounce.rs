@@ -30,7 +30,8 @@ impl Debounce {
         self.due
     }
 
-    /// Resets the timer at the start of a pass. Returns how long it delayed the first change, if any.
+    /// Resets the timer at the start of a pass. Returns how long it delayed the first change, if
+    /// any.
     pub fn clear(&mut self) -> Option<Duration> {
         let Debounce { first_change, due } = std::mem::take(self);
         Some((due? - first_change?).min(DELAY_MAX + QUIET_PERIOD))

@@ -84,7 +84,8 @@ impl State {
                     group.blocked = None;
                 }
 
-                // Tasks that wait for one particular node leave the group while the rest is scheduled.
+                // Tasks that wait for one particular node leave the group while the rest is
+                // scheduled.
                 let held = self.place_successors(&mut group, &mut pass);
                 let waiting = self.return_to_volumes(&mut group, &mut pass);
                 self.schedule_group(&mut group, &changed_nodes, &mut pass);
@@ -302,8 +303,8 @@ impl State {
         first.is_some_and(|task_id| self.volumes.tracks(task_id))
     }
 
-    /// Removes the tasks that a local volume binds to one node from the group. Places those that fit
-    /// on that node, and returns those that must wait for it.
+    /// Removes the tasks that a local volume binds to one node from the group. Places those that
+    /// fit on that node, and returns those that must wait for it.
     fn return_to_volumes(
         &mut self,
         group: &mut Group,
@@ -430,7 +431,8 @@ impl State {
             {
                 self.assign(task_id, service, index, placement, pass);
                 if !requirements.spread.is_empty() {
-                    // The placement has changed the counts, so another zone or rack may now be best.
+                    // The placement has changed the counts, so another zone or rack may now be
+                    // best.
                     return;
                 }
             }

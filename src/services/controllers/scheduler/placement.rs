@@ -254,7 +254,8 @@ impl Tree {
             tree.add_node(nodes, vertex, index);
         }
 
-        // The task counts are part of the sort keys, so link the vertices only once those are final.
+        // The task counts are part of the sort keys, so link the vertices only once those are
+        // final.
         for vertex in 1..tree.vertices.len() {
             tree.open(vertex);
         }

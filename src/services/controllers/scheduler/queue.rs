@@ -62,7 +62,8 @@ pub struct Blocked {
     /// dropped to stay within [`CACHE_BYTES_MAX`].
     rejections: Option<Vec<Option<Filter>>>,
     filter_counts: FilterCounts,
-    /// The error to show instead of the filter counts, if only a cluster volume rules out some node.
+    /// The error to show instead of the filter counts, if only a cluster volume rules out some
+    /// node.
     pub volume_reason: Option<String>,
 }
 

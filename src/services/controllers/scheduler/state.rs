@@ -9,8 +9,8 @@
 //!
 //! A successor is a task that replaces a running task, its predecessor. With the order stop-first,
 //! the two never run together. On the same node, the successor is therefore charged only for the
-//! resources that it needs beyond its predecessor's. Any other successor is charged in full, and its
-//! predecessor no longer counts when nodes are ranked by load.
+//! resources that it needs beyond its predecessor's. Any other successor is charged in full, and
+//! its predecessor no longer counts when nodes are ranked by load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -230,8 +230,8 @@ impl State {
     pub fn observe_node(&mut self, node: &Arc<Node>) -> bool {
         self.volumes.observe_node(node);
 
-        // A `swarmd` that is paired with a Docker Engine is hidden from clients, so it must not appear
-        // in the node counts of "no suitable node" errors.
+        // A `swarmd` that is paired with a Docker Engine is hidden from clients, so it must not
+        // appear in the node counts of "no suitable node" errors.
         if crate::api::pair::engine_id(node).is_some() {
             self.nodes.remove_node(&node.id);
         } else {
@@ -447,7 +447,8 @@ impl State {
         (order != Order::StartFirst).then_some((reversed, index))
     }
 
-    /// Iterates over the IDs of the tasks that were told to stop and still hold resources on a node.
+    /// Iterates over the IDs of the tasks that were told to stop and still hold resources on a
+    /// node.
     pub(super) fn stopping_on(&self, index: NodeIndex) -> impl Iterator<Item = &str> {
         self.stopping
             .get(&index)
@@ -467,7 +468,8 @@ impl State {
             };
 
             let frees_room = match self.successors.get(new_id) {
-                // A stop-first replacement on the same node frees resources only if it reserves less.
+                // A stop-first replacement on the same node frees resources only if it reserves
+                // less.
                 Some(Successor {
                     succession, usage, ..
                 }) if to == from && succession.order != Order::StartFirst => {
@@ -520,7 +522,8 @@ impl State {
         }
     }
 
-    /// Moves a task to the [`Stage`] that its stored state implies. Returns true if a pass is needed.
+    /// Moves a task to the [`Stage`] that its stored state implies. Returns true if a pass is
+    /// needed.
     fn update_stage(&mut self, task: &Task, now: Instant) -> bool {
         let state = task::observed_state(task);
         if state < PENDING {
@@ -813,8 +816,9 @@ impl State {
             let version = task.spec_version.map_or(0, |version| version.index);
             let service_version = (Arc::clone(&usage.service), version);
 
-            // A release command is retried too few times to reach the threshold, so one rejection is
-            // enough. Otherwise a node with a full disk could reject every attempt of every deploy.
+            // A release command is retried too few times to reach the threshold, so one rejection
+            // is enough. Otherwise a node with a full disk could reject every attempt of every
+            // deploy.
             let is_decisive = is_attempt(task) && task::observed_state(task) == REJECTED;
             let weight = if is_decisive { THRESHOLD } else { 1 };
             for _ in 0..weight {

@@ -59,8 +59,8 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Returns a key that is equal for tasks which fit on the same nodes, so that they can share the
-    /// result of one search. The tasks of a queue group point to the same requirements.
+    /// Returns a key that is equal for tasks which fit on the same nodes, so that they can share
+    /// the result of one search. The tasks of a queue group point to the same requirements.
     fn search_key(&self) -> (*const Requirements, Scope) {
         (Arc::as_ptr(&self.requirements), self.scope.clone())
     }
@@ -94,9 +94,11 @@ struct Ranking {
 /// A node's sort key for one replacement. Lower is better, and earlier fields take precedence.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
-    /// The node has rejected an earlier replacement, or a rebalance is moving the task off this node.
+    /// The node has rejected an earlier replacement, or a rebalance is moving the task off this
+    /// node.
     is_avoided: bool,
-    /// An earlier replacement was rejected, and this is not the node where the old task still works.
+    /// An earlier replacement was rejected, and this is not the node where the old task still
+    /// works.
     is_unproven: bool,
     failures: Option<usize>,
     /// The task has preferred nodes, and this is not one of them.
@@ -301,7 +303,8 @@ impl State {
         }
     }
 
-    /// Tries to place a replacement on its old task's node, reusing that task's ports and resources.
+    /// Tries to place a replacement on its old task's node, reusing that task's ports and
+    /// resources.
     pub(super) fn try_in_place(
         &self,
         id: &str,
@@ -326,8 +329,8 @@ impl State {
         })
     }
 
-    /// Returns a node's usage as if the tasks in `task_ids` had ended, or `None` if a task with these
-    /// requirements would still not fit. Cluster volumes are not checked.
+    /// Returns a node's usage as if the tasks in `task_ids` had ended, or `None` if a task with
+    /// these requirements would still not fit. Cluster volumes are not checked.
     pub(super) fn room_without<'a>(
         &self,
         index: NodeIndex,
@@ -621,7 +624,8 @@ impl State {
             }
         }
 
-        // On its own node, `task` can share its old task's resources, so that task need not stop yet.
+        // On its own node, `task` can share its old task's resources, so that task need not stop
+        // yet.
         needed.retain(|holder| holder.id != task.id || index != task.from);
         Some(needed)
     }

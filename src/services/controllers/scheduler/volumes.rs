@@ -12,7 +12,8 @@ use crate::services::model::filters::nodes::{NodeIndex, Nodes};
 use crate::services::model::filters::{Filter, Requirements};
 use crate::services::model::volumes::decision::{Decision, Home, list};
 
-/// Maximum number of nodes that are examined for the error of a task that waits for a cluster volume.
+/// Maximum number of nodes that are examined for the error of a task that waits for a cluster
+/// volume.
 const EXAMINED_NODES_MAX: usize = 64;
 
 /// The nodes on which a task's local volumes currently allow it to run.

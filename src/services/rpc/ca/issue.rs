@@ -146,7 +146,8 @@ impl CaService {
         let admission = self
             .store
             .update(move |tx| -> Result<Admission, AdmissionError> {
-                // Answer a retry with the node that the first request created, if that has committed.
+                // Answer a retry with the node that the first request created, if that has
+                // committed.
                 if let Some(earlier) = self.admissions.find(&key, now)
                     && tx.get::<Node>(&earlier.node_id)?.is_some()
                 {

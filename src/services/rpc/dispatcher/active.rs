@@ -93,8 +93,8 @@ pub(crate) struct ActiveTerm {
     /// Limits concurrent registrations.
     pub registration_permits: Arc<Semaphore>,
     /// Limits the assignment streams that read their node's tasks at the same time, so that half of
-    /// the processors remain for registrations and heartbeats. A node's reports read the same tasks,
-    /// so a load that keeps pace with the registrations finds them in the store's cache.
+    /// the processors remain for registrations and heartbeats. A node's reports read the same
+    /// tasks, so a load that keeps pace with the registrations finds them in the store's cache.
     pub assignment_loads: BlockingQueue,
     /// Cancelled when the term ends, before teardown.
     pub cancel: CancellationToken,

@@ -15,8 +15,8 @@
 //! missing volumes in a busy loop.
 //! Changes to a task wait while [its networks are prepared](AssignmentSet::withheld_until).
 //!
-//! A task is sent with the newest registry credential, and with its [`variables`] filled in. Neither
-//! is part of its fingerprint, so a renewal or a changed node label sends nothing.
+//! A task is sent with the newest registry credential, and with its [`variables`] filled in.
+//! Neither is part of its fingerprint, so a renewal or a changed node label sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::convert::Infallible;
@@ -154,9 +154,9 @@ pub(crate) struct AssignmentSet {
     /// Sequence number of the last message.
     sequence: u64,
     gate: Gate,
-    /// The names of the node's local volumes whose data is still [missing](awaited) after a restore.
-    /// Tasks that mount them are not sent. No new task is scheduled onto such a volume, but the
-    /// backup may already have had one on this node.
+    /// The names of the node's local volumes whose data is still [missing](awaited) after a
+    /// restore. Tasks that mount them are not sent. No new task is scheduled onto such a volume,
+    /// but the backup may already have had one on this node.
     awaited_volumes: BTreeSet<String>,
 }
 
@@ -731,8 +731,8 @@ impl AssignmentStream {
         }
     }
 
-    /// Tells the agent to unmount the volumes that an operator has released from this node, now that
-    /// the task which used them has stopped. Returns whether anything was queued.
+    /// Tells the agent to unmount the volumes that an operator has released from this node, now
+    /// that the task which used them has stopped. Returns whether anything was queued.
     fn unmount_released(&mut self, task: &Task) -> Result<bool, StoreError> {
         if task.volumes.is_empty() || !is_terminal(task) {
             return Ok(false);
@@ -758,8 +758,8 @@ impl AssignmentStream {
     ) -> Result<(), DispatcherError> {
         self.batch_timer.reset();
 
-        // Discard earlier confirmations for the volumes that this message unpublishes. Unstaging must
-        // wait for the agent's answer to this message.
+        // Discard earlier confirmations for the volumes that this message unpublishes. Unstaging
+        // must wait for the agent's answer to this message.
         self.unpublished.send_if_modified(|ids| {
             ids.retain(|id| !self.set.will_unpublish(id));
             false
@@ -768,7 +768,8 @@ impl AssignmentStream {
         let mut message = self.set.take_message()?;
         let plugins = &self.active.settings.plugins;
         let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
-        // Box the future, so that thousands of idle streams do not each hold memory for a plugin call.
+        // Box the future, so that thousands of idle streams do not each hold memory for a plugin
+        // call.
         Box::pin(
             self.driver_secrets
                 .resolve(&mut message.changes, users_of, plugins),

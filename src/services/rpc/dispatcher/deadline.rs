@@ -14,8 +14,8 @@ use crate::services::model::cluster::GRACE_PERIODS_MIN;
 /// Replaces [`GRACE_PERIODS`] for a node that has not registered since leadership changed.
 const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 
-/// Extra time for an Engine that is refused a session, so that an operator can unlock the manager on
-/// its host.
+/// Extra time for an Engine that is refused a session, so that an operator can unlock the manager
+/// on its host.
 const UNLOCK_GRACE: Duration = Duration::from_secs(120);
 
 /// Time from the first election after a cold start in which the other hosts may still be booting.

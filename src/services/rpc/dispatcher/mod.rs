@@ -6,8 +6,8 @@
 //!
 //! All state belongs to one leadership term ([`Term`], "term" in this directory) and is held by
 //! `active`. `rpc` has the gRPC handlers, `registry` tracks sessions and deadlines, `session` and
-//! `assignments` produce the streams, `volumes` has the exchange that releases a cluster volume, and
-//! `writer` batches store writes.
+//! `assignments` produce the streams, `volumes` has the exchange that releases a cluster volume,
+//! and `writer` batches store writes.
 //!
 //! Invariants:
 //!

@@ -102,8 +102,8 @@ pub(super) fn report(
         return Ok(());
     }
 
-    // A report for `v1/` counts only after one for `v1`. Otherwise it is a late answer to an earlier
-    // stream, and the current stream has started again with the first removal.
+    // A report for `v1/` counts only after one for `v1`. Otherwise it is a late answer to an
+    // earlier stream, and the current stream has started again with the first removal.
     let is_finished = unpublished.send_if_modified(|ids| ids.remove(id));
     if is_finished && is_awaited {
         let node_id = Arc::clone(&session.node_id);

@@ -7,9 +7,9 @@
 //!
 //! Nothing is stored. A full buffer slows the publishing nodes through HTTP/2 flow control, so the
 //! client sets the pace. Only the number of clients that have stopped reading is limited. Without
-//! `follow`, the client's stream ends after the available logs. If some logs could not be retrieved,
-//! it ends with `UNKNOWN` and a list of the reasons. All streams end with `UNAVAILABLE` when
-//! leadership changes; [`LogReader`] then subscribes again.
+//! `follow`, the client's stream ends after the available logs. If some logs could not be
+//! retrieved, it ends with `UNKNOWN` and a list of the reasons. All streams end with `UNAVAILABLE`
+//! when leadership changes; [`LogReader`] then subscribes again.
 
 mod broker;
 mod order;

@@ -184,8 +184,8 @@ impl Shared {
             Some(id) if id == self.group.raft_id() => Ok(None),
 
             // If the leader's address is unknown, wait for it to arrive through the raft log.
-            // Also wait while the leader is unreachable: if it has died, a write that was sent to it
-            // would end with an unknown outcome, whereas one that waits goes to its successor.
+            // Also wait while the leader is unreachable: if it has died, a write that was sent to
+            // it would end with an unknown outcome, whereas one that waits goes to its successor.
             Some(raft_id) => {
                 let leader = members.into_iter().find(|member| member.raft_id == raft_id);
                 let leader = leader.filter(|leader| leader.reachable);
@@ -211,8 +211,8 @@ impl Shared {
         *since = is_leaderless.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// Returns whether to stop waiting for a leader. Silent managers may only be stalled, so the wait
-    /// lasts an election timeout, unless too many managers are known to have stopped.
+    /// Returns whether to stop waiting for a leader. Silent managers may only be stalled, so the
+    /// wait lasts an election timeout, unless too many managers are known to have stopped.
     fn is_quorum_lost(&self, members: &[MemberView]) -> bool {
         let mut delay = LOST_QUORUM_MIN;
         if MemberView::is_quorum(members, |member| !member.stopped) {

@@ -234,9 +234,9 @@ impl Proxy {
                 continue;
             }
 
-            // A service that sets this header has confirmed the leadership itself. Calls that need no
-            // certificate are not confirmed: they must not cause raft messages, and can read only the
-            // root certificate.
+            // A service that sets this header has confirmed the leadership itself. Calls that need
+            // no certificate are not confirmed: they must not cause raft messages, and can read
+            // only the root certificate.
             let needs_confirmation =
                 !response.headers().contains_key(METADATA_READ) && !method.insecure;
             if !needs_confirmation || self.leader.confirm(term).await? == ReadFrom::Leader {
@@ -286,7 +286,8 @@ impl Proxy {
             Repeat::Unsafe
         };
         loop {
-            // Subscribe before sending, so that a leader change during the call ends the retry delay.
+            // Subscribe before sending, so that a leader change during the call ends the retry
+            // delay.
             let mut changes = self.leader.changes();
             let request = body::request(head.clone(), message.clone());
             let entry = self.enter_backlog(path);

@@ -44,8 +44,8 @@ pub(crate) type GlobalOrchestrator = Orchestrator<GlobalMode>;
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]
 pub(crate) struct GlobalMode {
-    /// The IDs of the services whose current revision no node can run. Their old tasks keep running,
-    /// and every node change reconciles these services again.
+    /// The IDs of the services whose current revision no node can run. Their old tasks keep
+    /// running, and every node change reconciles these services again.
     unschedulable: BTreeSet<String>,
 }
 

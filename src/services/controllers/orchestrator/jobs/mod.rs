@@ -123,8 +123,8 @@ impl ServiceMode for JobMode {
 ///
 /// - all tasks of a stopped service;
 /// - the tasks that remain after a job's run has ended, for example at its deadline;
-/// - the unstarted tasks of a scheduled job that have an old revision. Updating such a job starts no
-///   new run, so a task that cannot start would otherwise block the schedule forever.
+/// - the unstarted tasks of a scheduled job that have an old revision. Updating such a job starts
+///   no new run, so a task that cannot start would otherwise block the schedule forever.
 pub(super) async fn stop_unwanted_tasks(
     store: &Store,
     service: &Arc<Service>,

@@ -1,7 +1,7 @@
 //! The jobs that execute release commands, such as a schema migration before a rollout.
 //!
-//! A service with a release command is the *owner* of a job that runs the command. A new revision of
-//! the owner is *held*: it is not rolled out until the job has succeeded.
+//! A service with a release command is the *owner* of a job that runs the command. A new revision
+//! of the owner is *held*: it is not rolled out until the job has succeeded.
 //!
 //! The job's run begins once a revision is held and no task of an earlier run can still be running.
 //! One transaction ends the run and either lifts the hold or pauses the update. A new leader thus
@@ -111,8 +111,8 @@ fn begin_run_if_due(tx: &mut Tx, owner: &Service, old: Option<&Service>) -> Resu
     tx.create(job).map(drop)
 }
 
-/// Ends the job's run if it has an outcome. Also records when the command started, which is when its
-/// deadline begins.
+/// Ends the job's run if it has an outcome. Also records when the command started, which is when
+/// its deadline begins.
 fn follow_run(
     tx: &mut Tx,
     owner: &Service,

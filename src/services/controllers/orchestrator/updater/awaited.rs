@@ -81,8 +81,8 @@ impl AwaitedTasks {
         self.settling_ends.front().map(|(end, _)| *end)
     }
 
-    /// Exempts one starting task from the parallelism limit. Returns false if no starting task counts
-    /// towards the limit.
+    /// Exempts one starting task from the parallelism limit. Returns false if no starting task
+    /// counts towards the limit.
     pub(super) fn stop_counting_one(&mut self) -> bool {
         let Some((task_id, slot)) = self.counted.pop_first() else {
             return false;

@@ -203,14 +203,15 @@ impl Updates {
             self.reschedule(&service_id, now.instant);
         }
 
-        // The runs now know the tasks that the pass created, so they can handle those tasks' events.
+        // The runs now know the tasks that the pass created, so they can handle those tasks'
+        // events.
         for (task, action) in self.buffered_events.take().unwrap_or_default() {
             self.forward_to_run(&task, action, now.instant);
         }
     }
 
-    /// Adds the outdated slots that a scan found to the service's running update, if that targets the
-    /// same spec. Otherwise starts a new update if one is needed.
+    /// Adds the outdated slots that a scan found to the service's running update, if that targets
+    /// the same spec. Otherwise starts a new update if one is needed.
     fn apply_survey(&mut self, survey: Survey, now: Now) {
         let service_id = survey.service.id.clone();
         let was_in_progress = self.to_resume.remove(&service_id);
@@ -279,7 +280,8 @@ impl AsRef<str> for PlannedStep {
     }
 }
 
-/// The results of one pass for the updater: the outcomes of its writes, and the outdated slots found.
+/// The results of one pass for the updater: the outcomes of its writes, and the outdated slots
+/// found.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateResults {
     /// Each step with its outcome, which is `None` if the store rejected its write.

@@ -513,14 +513,15 @@ impl Run {
         let is_awaited = self.awaited.is_starting(task_id) || self.awaited.is_settling(task_id);
         let slot = SlotKey::of(task, &self.service);
 
-        // Under a disruption budget, update a replica at once when it goes down. The slot in progress
-        // may be waiting for that replica to become available again.
+        // Under a disruption budget, update a replica at once when it goes down. The slot in
+        // progress may be waiting for that replica to become available again.
         if (exited || (is_running && is_stopped)) && budget::limit(&self.service).is_some() {
             self.queues.expedite(&slot);
         }
 
-        // Monitor each new task of this revision. Also resume monitoring a task that has exited: the
-        // report may have come so late that the task seemed to have survived its monitor period.
+        // Monitor each new task of this revision. Also resume monitoring a task that has exited:
+        // the report may have come so late that the task seemed to have survived its monitor
+        // period.
         let is_candidate = action == Action::Create || (exited && !is_stopped);
         if is_candidate
             && self.writes_status
@@ -539,8 +540,8 @@ impl Run {
                 .record_running(task_id, self.policy.monitor, now);
         }
 
-        // The rest advances the slot, which needs an undecided update and a task that has started or
-        // ended.
+        // The rest advances the slot, which needs an undecided update and a task that has started
+        // or ended.
         if self.outcome.is_some() || !(exited || is_running || is_stopped) {
             return;
         }
@@ -574,8 +575,9 @@ impl Run {
     }
 
     fn uncounted_task_started(&mut self, now: Instant) {
-        // A task that is exempt from the parallelism limit may have taken the resources that another
-        // new task needs. That task would block the update forever, so exempt one waiting task too.
+        // A task that is exempt from the parallelism limit may have taken the resources that
+        // another new task needs. That task would block the update forever, so exempt one waiting
+        // task too.
         if !self.queues.not_started.is_empty() && self.awaited.stop_counting_one() {
             self.finish_slot(now);
         }
@@ -609,8 +611,9 @@ impl Run {
         }
     }
 
-    /// Resets the stall timer unless the update was already waiting for a task. Must be called after
-    /// every change, so that neither the update delay nor the monitor period counts as a stall.
+    /// Resets the stall timer unless the update was already waiting for a task. Must be called
+    /// after every change, so that neither the update delay nor the monitor period counts as a
+    /// stall.
     pub(crate) fn track_wait(&mut self, now: Instant) {
         if !self.stall.was_waiting {
             self.stall.record_progress(now);

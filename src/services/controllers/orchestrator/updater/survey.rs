@@ -32,8 +32,8 @@ pub(crate) struct Survey {
     /// Outdated slots, in the order in which to update them.
     pub outdated: Vec<SlotKey>,
     /// Outdated slots that are exempt from the parallelism limit, because they are unavailable
-    /// anyway: the task is unscheduled or on a down node, or the service has a disruption budget and
-    /// this replica is not running. These slots are not listed in `outdated`.
+    /// anyway: the task is unscheduled or on a down node, or the service has a disruption budget
+    /// and this replica is not running. These slots are not listed in `outdated`.
     pub uncounted: Vec<SlotKey>,
     /// Replacements that are not running yet, although the old task has been stopped. Their slots
     /// count towards the parallelism limit.
@@ -193,8 +193,8 @@ impl Survey {
             if TaskFacts::failures(task).is_none() {
                 return Ok(());
             }
-            // `task` is a restart, so record the earlier task that failed. If that has been deleted,
-            // record `task` in its place.
+            // `task` is a restart, so record the earlier task that failed. If that has been
+            // deleted, record `task` in its place.
             if let Vacancy::Terminated(last) = vacancy_reason(view, key)? {
                 failed = last;
             }

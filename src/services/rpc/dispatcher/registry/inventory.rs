@@ -1,8 +1,8 @@
 //! The collection of a node's [`Inventory`]: the tasks that it reports after a restore.
 //!
-//! An agent reports all its tasks at the start of a session, but does not mark the end of that list.
-//! The list counts as complete once it has not changed for [`QUIET_TIME`]. A broken link is quiet
-//! too, so the node must also have sent several heartbeats in that time.
+//! An agent reports all its tasks at the start of a session, but does not mark the end of that
+//! list. The list counts as complete once it has not changed for [`QUIET_TIME`]. A broken link is
+//! quiet too, so the node must also have sent several heartbeats in that time.
 
 use std::time::Duration;
 
