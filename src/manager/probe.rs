@@ -74,7 +74,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
         Err(_) => return probe_unverified(security, addr).await,
     };
     let peer = match client
-        .capabilities(hello.request(CapabilitiesRequest {}))
+        .capabilities(hello.request(CapabilitiesRequest::default()))
         .await
     {
         Ok(response) => response.into_inner(),

@@ -57,8 +57,11 @@ pub struct Config {
     pub reserve_bytes: u64,
     /// Log size in bytes above which the log is compacted early.
     pub log_bytes_max: u64,
-    /// How long the applier may make no progress before a leader transfers leadership.
+    /// How long the applier may make no progress before a leader transfers leadership, and a voter
+    /// before it is reported as stalled.
     pub wedge_timeout: Duration,
+    /// The election timeouts for which a quorum may store nothing before its leader resigns.
+    pub progress_timeouts: f64,
     /// How long a learner may make no progress before the leader removes it.
     pub learner_timeout: Duration,
     /// The on-disk staging area for received snapshots. Only a sole member can do without one.
@@ -87,6 +90,7 @@ impl Config {
             reserve_bytes: 96 * 1024 * 1024,
             log_bytes_max: 128 * 1024 * 1024,
             wedge_timeout: wedge_timeout(),
+            progress_timeouts: 1.5,
             learner_timeout: learner_timeout(),
             incoming: None,
             corruption: Arc::new(|| None),

@@ -9,7 +9,7 @@ use super::membership::learners::CatchUp;
 use super::membership::{Members, QuorumStatus};
 use super::storage::HistoryPart;
 use super::watchdog::{POLLS_PER_ELECTION_TIMEOUT, StallDetector};
-use crate::api::admin::CapabilitiesResponse;
+use crate::api::admin::{CapabilitiesResponse, RaftHealth};
 use crate::api::types::RaftMember;
 use crate::runtime::{STALL_TIMEOUT, blocking};
 use crate::storage::crypto::seal::DekRing;
@@ -71,6 +71,12 @@ pub struct MemberView {
     pub stopped: bool,
     /// The member reports a storage fault; see [`Status::storage_error`].
     pub faulty: bool,
+    /// The voter lacks entries, and has stored none for a long time.
+    pub stalled: bool,
+    /// See [`RaftHealth::lossy_link`].
+    pub lossy_link: bool,
+    /// See [`RaftHealth::diverged`].
+    pub diverged: bool,
     /// The highest index that the member is known to store; 0 unless this node leads.
     pub match_index: u64,
     /// The highest index that the member may have acknowledged to this or an earlier leader. A
@@ -110,9 +116,11 @@ pub struct Status {
     pub applied: u64,
     /// All voters and learners, ordered by raft ID.
     pub members: Vec<MemberView>,
-    /// This member's storage fault: it is out of space or corrupt, or has detected that a disk was
-    /// rolled back to an older state.
+    /// This member's storage fault: it is out of space, corrupt or diverged, or has detected that a
+    /// disk was rolled back to an older state.
     pub storage_error: Option<String>,
+    /// The further faults that this member reports to its peers.
+    pub health: RaftHealth,
     /// The applier or the raft thread has stalled for a reason other than a full disk.
     pub wedged: bool,
     /// The last log corruption that was repaired by compaction since the member started.
@@ -120,8 +128,8 @@ pub struct Status {
     /// Whether this member knows that a disk was rolled back, so that its group may lack some of
     /// its committed entries.
     pub is_rolled_back: bool,
-    /// The state directory, if its data is corrupt or rolled back. Every manager names it in the
-    /// remedy.
+    /// The state directory, if its data is corrupt, diverged or rolled back. Every manager names it
+    /// in the remedy.
     pub damaged_dir: Option<String>,
     /// The number of new leaders that this member has seen in the last minutes.
     pub recent_elections: u32,
@@ -436,7 +444,18 @@ impl Handle {
         self.shared.inbox.push_request(Request::DropApplied);
     }
 
-    /// Announces the end of leadership whenever the raft thread stalls. Never returns.
+    /// Bars this member from leading, because its state differs from a majority's. Returns whether
+    /// the mark became durable in time.
+    pub(crate) async fn mark_diverged(&self) -> bool {
+        let (reply, stored) = oneshot::channel();
+        self.shared
+            .inbox
+            .push_request(Request::MarkDiverged { reply });
+        let result = tokio::time::timeout(STALL_TIMEOUT, stored).await;
+        matches!(result, Ok(Ok(())))
+    }
+
+    /// Reports a stalled raft thread, and announces the end of its leadership. Never returns.
     pub(crate) async fn detect_stalls(&self) {
         loop {
             tokio::time::sleep(self.shared.election_timeout / POLLS_PER_ELECTION_TIMEOUT).await;
@@ -444,7 +463,17 @@ impl Handle {
             let mut detector = self.shared.stall_detector.lock();
             if detector.poll() && !self.is_sole_voter() {
                 self.resign(&mut detector);
+                self.report_own_stall();
             }
+        }
+    }
+
+    /// Adds the stall to the last status of the raft thread, which replaces it when it resumes.
+    fn report_own_stall(&self) {
+        let mut status = self.shared.status.lock();
+        status.health.stalled_voters = vec![self.raft_id()];
+        for member in &mut status.members {
+            member.stalled |= member.raft_id == self.raft_id();
         }
     }
 

@@ -86,6 +86,12 @@ pub(crate) enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
+    /// A large message has reached a peer; see `Outbox::probe_link`.
+    ProbeArrived { raft_id: u64 },
+    /// This member's state differs from a majority's. The reply is sent once that is stored.
+    MarkDiverged {
+        reply: tokio::sync::oneshot::Sender<()>,
+    },
     /// A peer lists this member as removed.
     Removed,
 }

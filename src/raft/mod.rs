@@ -53,7 +53,7 @@ pub(crate) use membership::recovery::ForceError;
 pub use membership::recovery::{ForcePlan, is_incomplete};
 pub use membership::start_mode::RecoveryRequest;
 pub(crate) use membership::{QuorumShortage, Voter, check_removal};
-pub use membership::{QuorumStatus, quorum};
+pub use membership::{QuorumStatus, failure_tolerance, is_healthy, quorum};
 pub(crate) use node::recent::RECENT_MINUTES;
 pub use node::start::start;
 pub use transport::NoPeers;

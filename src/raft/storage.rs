@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, StorageError};
+use raft_engine::env::FileSystem;
 
 use super::convert;
 use crate::storage::Membership;
@@ -25,6 +26,8 @@ const HISTORY_PART_BYTES: u64 = 1024 * 1024;
 /// The marker (a named string stored with the log) that holds `LogStore::lost_position` as
 /// `raft_id:index:term`. It is ignored if the log now has another raft ID.
 const ROLLBACK_MARKER: &str = "rolled-back";
+/// The marker that holds the raft ID under which this member's state differed from a majority's.
+const DIVERGED_MARKER: &str = "diverged";
 
 /// A failed read or write of the log or the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,6 +77,10 @@ pub(crate) trait LogStore: Send + 'static {
     fn lost_position(&self) -> Result<LogPosition, DiskError>;
     /// Durably sets [`LogStore::lost_position`].
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError>;
+    /// Returns whether [`LogStore::mark_diverged`] was called under the current raft ID.
+    fn is_marked_diverged(&self) -> Result<bool, DiskError>;
+    /// Durably records that this member's state differs from a majority's.
+    fn mark_diverged(&mut self) -> Result<(), DiskError>;
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
     /// Durably records the end of the log (the watermark), so that the next start can detect a lost
@@ -150,6 +157,15 @@ impl LogStore for RaftLog {
         Ok(self.set_marker(ROLLBACK_MARKER, marker.as_deref())?)
     }
 
+    fn is_marked_diverged(&self) -> Result<bool, DiskError> {
+        Ok(has_diverged_marker(self)?)
+    }
+
+    fn mark_diverged(&mut self) -> Result<(), DiskError> {
+        let raft_id = self.identity().map(|identity| identity.raft_id.to_string());
+        Ok(self.set_marker(DIVERGED_MARKER, raft_id.as_deref())?)
+    }
+
     fn size_bytes(&self) -> u64 {
         RaftLog::size_bytes(self)
     }
@@ -161,6 +177,14 @@ impl LogStore for RaftLog {
     fn close(&mut self) -> Result<(), DiskError> {
         Ok(RaftLog::close(self)?)
     }
+}
+
+/// Implements [`LogStore::is_marked_diverged`], also for a log that was opened read-only.
+pub(super) fn has_diverged_marker<F: FileSystem>(log: &RaftLog<F>) -> Result<bool, log::LogError> {
+    let Some(identity) = log.identity() else {
+        return Ok(false);
+    };
+    Ok(log.marker(DIVERGED_MARKER)? == Some(identity.raft_id.to_string()))
 }
 
 /// The end of the error of a write that finds the disk full. Its entry is retried once there is room.

@@ -77,6 +77,7 @@ pub(crate) struct MemLogState {
     pub closed: bool,
     /// The position up to which a disk rollback lost acknowledged entries.
     pub lost: LogPosition,
+    pub is_marked_diverged: bool,
 }
 
 /// A log in memory.
@@ -189,6 +190,15 @@ impl LogStore for MemLog {
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
         self.0.with(|log| log.lost = lost);
+        Ok(())
+    }
+
+    fn is_marked_diverged(&self) -> Result<bool, DiskError> {
+        Ok(self.0.with(|log| log.is_marked_diverged))
+    }
+
+    fn mark_diverged(&mut self) -> Result<(), DiskError> {
+        self.0.with(|log| log.is_marked_diverged = true);
         Ok(())
     }
 

@@ -77,6 +77,8 @@ pub trait Group: Send + Sync + 'static {
     async fn remove_member(&self, raft_id: u64) -> Result<(), RaftError>;
 
     async fn transfer_leadership(&self) -> Result<(), RaftError>;
+
+    async fn mark_diverged(&self) -> bool;
 }
 
 #[tonic::async_trait]
@@ -149,6 +151,10 @@ impl Group for Handle {
 
     async fn transfer_leadership(&self) -> Result<(), RaftError> {
         Handle::transfer_leadership(self).await
+    }
+
+    async fn mark_diverged(&self) -> bool {
+        Handle::mark_diverged(self).await
     }
 }
 

@@ -126,6 +126,13 @@ impl fmt::Display for Preview {
                  data, and its managers must rejoin before they start again."
             )?;
         }
+        if self.plan.is_diverged {
+            writeln!(
+                f,
+                "Warning: this manager's data differed from that of the majority. A recovery keeps \
+                 the difference, which may undo a deploy, so check the services afterwards."
+            )?;
+        }
         if let count @ 1.. = self.plan.uncertain_entries {
             writeln!(f, "Entries of unknown outcome, which are kept: {count}")?;
         }

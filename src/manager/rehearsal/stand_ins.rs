@@ -119,6 +119,10 @@ impl Group for FixedGroup {
         Err(RaftError::NoRaftMember)
     }
 
+    async fn mark_diverged(&self) -> bool {
+        false
+    }
+
     async fn transfer_leadership(&self) -> Result<(), RaftError> {
         Err(RaftError::NoRaftMember)
     }

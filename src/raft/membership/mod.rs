@@ -17,7 +17,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::error::RaftError;
-use crate::api::admin::StatusResponse;
+use crate::api::admin::{MemberStatus, StatusResponse};
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::raft::convert::{ChangeKind, ConvertError, decode_conf_change};
@@ -211,6 +211,20 @@ impl QuorumStatus {
     pub const fn has_quorum(self) -> bool {
         self.reachable >= self.needed
     }
+}
+
+/// Returns whether the group can rely on a voter to store entries and, if needed, to lead.
+pub fn is_healthy(voter: &MemberStatus) -> bool {
+    voter.reachable && !voter.stalled && !voter.lossy_link && !voter.damaged
+}
+
+/// Returns how many more managers may fail. The result is negative if the healthy voters are no
+/// quorum.
+pub fn failure_tolerance(status: &StatusResponse) -> i64 {
+    let voters = status.members.iter().filter(|member| !member.learner);
+    let needed = quorum(voters.clone().count());
+    let healthy = voters.filter(|voter| is_healthy(voter)).count();
+    healthy as i64 - needed as i64
 }
 
 impl From<&StatusResponse> for QuorumStatus {

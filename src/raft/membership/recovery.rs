@@ -13,6 +13,7 @@ use super::bootstrap::new_raft_id;
 use super::epoch::new_epoch_id;
 use crate::api::types::RaftMember;
 use crate::raft::convert::{self, ChangeKind, ConvertError};
+use crate::raft::storage::has_diverged_marker;
 use crate::storage::Membership;
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, LogError, LogPosition, RESTORED_MARKER, RaftLog};
@@ -45,6 +46,8 @@ pub struct ForcePlan {
     pub members: Vec<RaftMember>,
     /// The number of entries beyond the known commit index.
     pub uncertain_entries: u64,
+    /// Whether a consistency check found that this member's state differs from a majority's.
+    pub is_diverged: bool,
     /// Whether the kept entries reach this member's admission, or come from a restored backup.
     is_complete: bool,
 }
@@ -74,6 +77,7 @@ impl ForcePlan {
             },
             members: members.members().cloned().collect(),
             uncertain_entries: last - committed,
+            is_diverged: has_diverged_marker(log)?,
             is_complete,
         })
     }
@@ -156,6 +160,7 @@ mod tests {
 
     use super::*;
     use crate::api::raftpb::{ConfChange, ConfChangeType};
+    use crate::raft::storage::LogStore as _;
     use crate::storage::dir::state_dir::StateDir;
     use crate::storage::{RaftStoreOptions, RaftStores, testutil};
 
@@ -244,6 +249,20 @@ mod tests {
         let result = plan.execute(&mut log, "b:1", false);
         assert!(matches!(result, Err(ForceError::Incomplete)));
         assert_eq!(log.last_index(), 2);
+    }
+
+    #[test]
+    fn divergence_mark_survives_a_restart_but_not_a_recovery() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        create_log(&dir, &[1, 2, 3], 3).mark_diverged().unwrap();
+
+        let mut log = open(&dir);
+        let plan = ForcePlan::new(&log, &Membership::default(), 0).unwrap();
+        assert!(plan.is_diverged);
+
+        plan.execute(&mut log, "b:1", false).unwrap();
+        assert!(!log.is_marked_diverged().unwrap());
     }
 
     #[test]

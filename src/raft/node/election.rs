@@ -35,6 +35,7 @@ const RESTART_TIME: Duration = Duration::from_secs(3);
 /// The clock of polls, ticks and campaigns.
 pub(super) struct ElectionTimer {
     tick: Duration,
+    election_ticks: u32,
     poll: Duration,
     /// The time allowed for the first election, before jitter.
     election_time: Duration,
@@ -57,10 +58,12 @@ pub(super) struct ElectionTimer {
 impl ElectionTimer {
     pub(crate) fn new(config: &Config, term: u64, now: Instant) -> ElectionTimer {
         let poll = config.poll_interval();
+        let election_ticks = u32::try_from(config.election_ticks).unwrap_or(1);
         let mut timer = ElectionTimer {
             tick: config.tick,
+            election_ticks,
             poll,
-            election_time: poll * u32::try_from(config.election_ticks).unwrap_or(1),
+            election_time: poll * election_ticks,
             next_poll: now + poll,
             next_tick: now + config.tick,
             rng: SmallRng::seed_from_u64(config.seed),
@@ -90,26 +93,38 @@ impl ElectionTimer {
         self.starting
     }
 
-    /// Returns whether a poll is due, and if so advances the timers.
+    /// Returns the tick interval in this group.
+    fn tick(&self, members: &Members, outbox: &dyn Outbox) -> Duration {
+        if members.voters().any(|id| outbox.is_engine(id)) {
+            self.tick.max(ENGINE_TICK)
+        } else {
+            self.tick
+        }
+    }
+
+    /// Returns the election timeout in this group.
+    pub(crate) fn election_timeout(&self, members: &Members, outbox: &dyn Outbox) -> Duration {
+        self.tick(members, outbox) * self.election_ticks
+    }
+
+    /// Advances the timers if a poll is due, and then returns the time since the last poll. A stall
+    /// of this member counts as at most one tick.
     pub(crate) fn poll_if_due<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
         members: &Members,
         outbox: &dyn Outbox,
         now: Instant,
-    ) -> bool {
-        if now < self.next_poll {
-            return false;
-        }
+    ) -> Option<Duration> {
+        let delay = now.checked_duration_since(self.next_poll)?;
+
         // The time that this member spent in its own fsync says nothing about the other members.
         if let Some(at) = &mut self.campaign_at {
-            *at += now - self.next_poll;
+            *at += delay;
         }
         self.next_poll = now + self.poll;
-        let mut tick = self.tick;
-        if members.voters().any(|id| outbox.is_engine(id)) {
-            tick = tick.max(ENGINE_TICK);
-        }
+
+        let tick = self.tick(members, outbox);
         if now >= self.next_tick {
             self.next_tick = now + tick;
             advance_one_tick(raw);
@@ -117,7 +132,7 @@ impl ElectionTimer {
             send_extra_heartbeats(raw, members, outbox, tick);
         }
         self.step_down_if_quorum_stopped(&mut raw.raft, members, outbox, now);
-        true
+        Some(tick.min(self.poll + delay))
     }
 
     /// Ends a leadership that is known to lack a quorum, so that requests fail with that reason
@@ -226,6 +241,23 @@ pub(super) fn give_up_leader<S: Storage>(raft: &mut Raft<S>, peer: u64, reason: 
     if raft.state == StateRole::Follower && raft.leader_id == peer && peer != raft::INVALID_ID {
         tracing::info!(leader = format!("{peer:x}"), reason, "raft leader lost");
         raft.leader_id = raft::INVALID_ID;
+    }
+}
+
+/// Tells the other voters that this former leader has stepped down, which spares them the election
+/// timeout. The message is a pre-vote for an empty log: no member grants it, but each gives up its
+/// leader in [`observe_campaign`].
+pub(super) fn announce_resignation<S: Storage>(raft: &mut Raft<S>, members: &Members) {
+    let from = raft.id;
+    let term = raft.term + 1;
+    for to in members.voters().filter(|id| *id != from) {
+        raft.msgs.push(Message {
+            msg_type: MessageType::MsgRequestPreVote,
+            from,
+            to,
+            term,
+            ..Message::default()
+        });
     }
 }
 

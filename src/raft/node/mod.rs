@@ -14,11 +14,14 @@
 
 mod compaction;
 mod disk_space;
+mod divergence;
 mod election;
 mod first_election;
 mod leadership;
 mod read_index;
 pub(super) mod recent;
+mod replication;
+mod resignation;
 mod rollback;
 pub(super) mod start;
 
@@ -36,6 +39,7 @@ use super::metrics::{LEADER_CHANGES, LOG_WRITE_LATENCY};
 use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
 use super::watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
+use crate::api::admin::RaftHealth;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::metrics::observe;
@@ -44,6 +48,7 @@ use crate::storage::{Membership, Proposal, ProposeError};
 use compaction::{Compactor, PeerLimits};
 use crossbeam_channel::{Receiver, TryRecvError};
 use disk_space::DiskSpace;
+use divergence::DivergenceMark;
 use election::ElectionTimer;
 use first_election::FirstElection;
 use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
@@ -51,6 +56,8 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
 use read_index::ReadIndex;
 use recent::Recent;
+use replication::Replication;
+use resignation::Resignation;
 use rollback::RollbackGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -106,6 +113,9 @@ pub(super) struct Node<L: LogStore> {
     apply: ApplyQueue,
     timer: ElectionTimer,
     rollback: RollbackGuard,
+    divergence: DivergenceMark,
+    replication: Replication,
+    resignation: Resignation,
     /// `None` once this member has caught up with a leader.
     first_election: Option<FirstElection>,
     leader_state: LeaderState,
@@ -160,6 +170,9 @@ impl<L: LogStore> Node<L> {
             apply,
             timer: ElectionTimer::new(config, log.log().hard_state().term, now),
             rollback: RollbackGuard::load(log.log())?,
+            divergence: DivergenceMark::load(log.log())?,
+            replication: Replication::new(config.wedge_timeout),
+            resignation: Resignation::new(config.progress_timeouts, now),
             first_election: Some(FirstElection::new(config.election_timeout())),
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
@@ -267,16 +280,24 @@ impl<L: LogStore> Node<L> {
             // A member whose log contradicts the group's must not lead.
             self.step_down();
         }
-        let polled = self
-            .timer
-            .poll_if_due(&mut self.raw, &self.members, &*self.outbox, now);
+        let since_last_poll =
+            self.timer
+                .poll_if_due(&mut self.raw, &self.members, &*self.outbox, now);
+        if let Some(elapsed) = since_last_poll {
+            self.poll_replication(elapsed, now);
+        }
+        let polled = since_last_poll.is_some();
         if (polled || !batch.proposals.is_empty()) && self.disk_space.poll(now) {
             self.publish_disk_space();
         }
         self.propose(batch.proposals)?;
         self.handle_requests(batch.requests, now);
+        if self.divergence.is_set() && self.raw.raft.state != StateRole::Follower {
+            self.step_down();
+        }
         self.propose_conf_change(now);
         self.rollback.persist(self.raw.mut_store().log_mut())?;
+        self.divergence.persist(self.raw.mut_store().log_mut())?;
         if self.raw.has_ready() {
             self.handle_ready(now)?;
             if self.pending.is_some() {
@@ -293,12 +314,7 @@ impl<L: LogStore> Node<L> {
             .timer
             .should_campaign(&self.raw.raft, &self.members, now)
         {
-            if self.rollback.has_diverged() || self.is_fenced() {
-                // This also abandons a campaign from before the fence.
-                self.step_down();
-            } else {
-                self.raw.campaign()?;
-            }
+            self.campaign_if_allowed(now)?;
         }
         self.poll_transfer(now);
         if polled {
@@ -309,6 +325,58 @@ impl<L: LogStore> Node<L> {
                 && self.apply.applied() == self.raw.raft.raft_log.last_index();
         }
         Ok(())
+    }
+
+    fn campaign_if_allowed(&mut self, now: Instant) -> Result<(), Fatal> {
+        if self.rollback.has_diverged() || self.is_fenced() {
+            // This also abandons a campaign from before the fence.
+            self.step_down();
+        } else if !self.divergence.is_set() && !self.resignation.is_paused(now) {
+            self.raw.campaign()?;
+        } else if self.leader_state.was_elected_in(self.raw.raft.term) {
+            // This is repeated, because a connection that an entry blocks loses its messages.
+            election::announce_resignation(&mut self.raw.raft, &self.members);
+        }
+        Ok(())
+    }
+
+    /// Updates the voters' progress, and makes a leader resign if its quorum stores nothing.
+    fn poll_replication(&mut self, elapsed: Duration, now: Instant) {
+        self.resignation
+            .probe_links(&self.members, &mut *self.outbox, now);
+        let Some(leader) = self.leader() else { return };
+        let election_timeout = self.timer.election_timeout(&self.members, &*self.outbox);
+
+        // Only the leader sees the match indexes, so a follower relies on its report.
+        if !self.is_leader() {
+            let report = self.health_of(leader);
+            self.replication.set_stalled(&report.stalled_voters);
+            self.resignation.observe_leader(election_timeout, now);
+            return;
+        }
+
+        let raft = &self.raw.raft;
+        let last_index = raft.raft_log.last_index();
+        self.replication.retain_followers(&self.members, leader);
+        for (&id, progress) in raft.prs().iter() {
+            if id != leader && self.members.is_voter(id) {
+                let is_reachable = self.is_reachable(id);
+                self.replication
+                    .observe(id, progress, last_index, is_reachable, elapsed);
+            }
+        }
+
+        if self.resignation.begin_if_due(
+            raft,
+            &self.members,
+            &self.replication,
+            &*self.outbox,
+            election_timeout,
+            now,
+        ) {
+            tracing::error!(last_index, "entries reach no quorum; stepping down");
+            self.step_down();
+        }
     }
 
     fn on_poll(&mut self, now: Instant) -> Result<(), Fatal> {
@@ -391,6 +459,32 @@ impl<L: LogStore> Node<L> {
         peer.is_some_and(|peer| !peer.fault.is_empty())
     }
 
+    /// Returns the faults that a member reports to its peers.
+    fn health_of(&self, raft_id: u64) -> RaftHealth {
+        if raft_id != self.raw.raft.id {
+            let peer = self.outbox.capabilities(raft_id);
+            return peer
+                .and_then(|peer| peer.health.clone())
+                .unwrap_or_default();
+        }
+
+        let mut stalled_voters = Vec::new();
+        if self.is_leader() {
+            stalled_voters.extend(self.replication.stalled().iter().copied());
+        }
+        RaftHealth {
+            stalled_voters,
+            lossy_link: self.resignation.has_lossy_link(&*self.outbox),
+            diverged: self.divergence.is_set(),
+        }
+    }
+
+    /// Returns whether a voter stores no entries, according to the leader or to the voter itself.
+    fn is_stalled(&self, raft_id: u64) -> bool {
+        self.replication.stalled().contains(&raft_id)
+            || self.health_of(raft_id).stalled_voters.contains(&raft_id)
+    }
+
     // Inputs
 
     fn observe_applier(&mut self, progress: &ApplyProgress, now: Instant) -> Result<(), Fatal> {
@@ -425,7 +519,11 @@ impl<L: LogStore> Node<L> {
         }
         // A sole voter is the only possible leader; an unknown peer must not depose it.
         let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
-        if is_unknown_peer || (self.is_fenced() && is_election_message(&message)) {
+        let is_barred_transfer = kind == MessageType::MsgTimeoutNow && self.divergence.is_set();
+        if is_unknown_peer
+            || is_barred_transfer
+            || (self.is_fenced() && is_election_message(&message))
+        {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
         election::observe_campaign(&mut self.raw.raft, &message);
@@ -504,7 +602,7 @@ impl<L: LogStore> Node<L> {
                 Request::ReadIndex { reply } => readers.push(reply),
                 Request::Change(change) => self.begin_conf_change(change, now),
                 Request::Transfer { reply } => self.begin_transfer(reply, now),
-                Request::TakeLeadership if self.pending.is_none() => {
+                Request::TakeLeadership if self.pending.is_none() && !self.divergence.is_set() => {
                     self.raw.transfer_leader(self.raw.raft.id)
                 }
                 Request::TakeLeadership => {}
@@ -516,12 +614,19 @@ impl<L: LogStore> Node<L> {
                 }
                 Request::SnapshotProgress { raft_id, bytes } => {
                     self.learners.record_snapshot_progress(raft_id, bytes, now);
+                    self.replication.record_progress(raft_id);
                 }
                 Request::SnapshotSent { raft_id, status } => {
                     if status == SnapshotStatus::Finish {
                         self.learners.record_snapshot_delivered(raft_id);
                     }
+                    self.replication.record_transfer(raft_id, status);
                     self.raw.report_snapshot(raft_id, status);
+                }
+                Request::ProbeArrived { raft_id } => self.resignation.record_probe_arrived(raft_id),
+                Request::MarkDiverged { reply } => {
+                    tracing::error!("state differs from the majority; this manager will not lead");
+                    self.divergence = DivergenceMark::Unstored(reply);
                 }
                 Request::Removed => self.removed = true,
             }
@@ -932,6 +1037,7 @@ impl<L: LogStore> Node<L> {
             Effect::Lose { began } => {
                 self.shared.inbox.set_accepted_term(None);
                 self.learners.clear();
+                self.replication.end_term();
                 self.publish_status();
                 self.shared.announce(Leadership::Follower {
                     leader: self.leader(),
@@ -970,7 +1076,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Returns the reachable voter with the longest log. A Docker Engine ranks below the others,
-    /// and a voter that reports a disk fault ranks last.
+    /// and a voter that has a fault ranks last. A diverged voter would refuse.
     fn transferee(&self) -> Result<u64, RaftError> {
         if !self.is_leader() {
             return Err(RaftError::LostLeadership);
@@ -980,9 +1086,11 @@ impl<L: LogStore> Node<L> {
         self.members
             .voters()
             .filter(|id| *id != raft.id && self.outbox.is_reachable(*id) != Some(false))
+            .filter(|id| !self.health_of(*id).diverged)
             // Ties break differently in each term, so that no voter is skipped forever.
             .max_by_key(|id| {
                 (
+                    !self.is_stalled(*id) && !self.health_of(*id).lossy_link,
                     !self.is_faulty(*id),
                     !self.outbox.is_engine(*id),
                     matched(*id),
@@ -1070,9 +1178,13 @@ impl<L: LogStore> Node<L> {
     }
 
     fn storage_error(&self) -> Option<String> {
-        let errors = [self.rollback.error(), self.disk_error()];
+        let errors = [
+            self.rollback.error(),
+            self.divergence.error(),
+            self.disk_error(),
+        ];
         let errors = errors.into_iter().flatten();
-        errors.reduce(|rollback, disk| format!("{rollback}; {disk}"))
+        errors.reduce(|first, second| format!("{first}; {second}"))
     }
 
     fn publish_disk_space(&self) {
@@ -1087,7 +1199,9 @@ impl<L: LogStore> Node<L> {
 
     fn publish_status(&self) {
         let raft = &self.raw.raft;
-        let is_damaged = self.corruption().is_some() || self.rollback.error().is_some();
+        let is_damaged = self.corruption().is_some()
+            || self.rollback.error().is_some()
+            || self.divergence.is_set();
         let status = Status {
             raft_id: raft.id,
             term: raft.term,
@@ -1108,6 +1222,7 @@ impl<L: LogStore> Node<L> {
                 .collect(),
             wedged: self.watchdog.is_wedged() && self.disk_error().is_none(),
             storage_error: self.storage_error(),
+            health: self.health_of(raft.id),
             damaged_dir: is_damaged.then(|| self.disk_space.dir().display().to_string()),
             is_rolled_back: self.rollback.error().is_some(),
             recent_elections: self.recent.elections(),
@@ -1127,6 +1242,7 @@ impl<L: LogStore> Node<L> {
             .get(raft_id)
             .filter(|_| self.is_leader());
         let matched = progress.map(|progress| progress.matched);
+        let health = self.health_of(raft_id);
         MemberView {
             raft_id,
             node_id: member.node_id.clone(),
@@ -1137,6 +1253,9 @@ impl<L: LogStore> Node<L> {
             reachable: self.is_reachable(raft_id),
             stopped: self.outbox.is_stopped(raft_id),
             faulty: self.is_faulty(raft_id),
+            stalled: self.is_stalled(raft_id),
+            lossy_link: health.lossy_link,
+            diverged: health.diverged,
             match_index: matched.unwrap_or(0),
             max_acked_index: match matched {
                 // No ack in this term yet. Assume the voter acknowledged every entry before this

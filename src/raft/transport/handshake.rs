@@ -322,7 +322,7 @@ pub(crate) fn local_capabilities(
 /// Fetches a manager's capabilities. Returns `None` for a Docker Engine, which lacks the RPC.
 pub(crate) async fn fetch_capabilities(channel: Channel) -> Result<Option<Capabilities>, Status> {
     match PeerClient::new(channel)
-        .capabilities(CapabilitiesRequest {})
+        .capabilities(CapabilitiesRequest::default())
         .await
     {
         Ok(response) => Ok(Some(response.into_inner())),

@@ -108,13 +108,17 @@ impl Shared {
             .insert(raft_id, capabilities.map(Arc::new));
     }
 
-    /// Records why a peer cannot store entries, such as a full disk.
+    /// Records the faults that a peer reports, such as a full disk.
     fn set_fault(&self, raft_id: u64, ack: PeerAck) {
         if let Some(Some(capabilities)) = self.capabilities.lock().get_mut(&raft_id)
-            && (capabilities.fault != ack.fault || capabilities.damaged_dir != ack.damaged_dir)
+            && (capabilities.fault != ack.fault
+                || capabilities.damaged_dir != ack.damaged_dir
+                || capabilities.health != ack.health)
         {
             let capabilities = Arc::make_mut(capabilities);
-            (capabilities.fault, capabilities.damaged_dir) = (ack.fault, ack.damaged_dir);
+            capabilities.fault = ack.fault;
+            capabilities.damaged_dir = ack.damaged_dir;
+            capabilities.health = ack.health;
         }
     }
 
@@ -250,6 +254,12 @@ impl Outbox for Transport {
         }
     }
 
+    fn probe_link(&mut self, raft_id: u64) {
+        if let Some(peer) = self.peers.get_mut(&raft_id) {
+            peer.probe_link();
+        }
+    }
+
     fn is_reachable(&self, raft_id: u64) -> Option<bool> {
         Some(self.shared.contacts.lock().get(&raft_id) == Some(&Contact::Reachable))
     }
@@ -279,6 +289,9 @@ pub trait Outbox: Send + 'static {
 
     /// Applies a new raft membership.
     fn set_members(&mut self, _members: &Members) {}
+
+    /// Sends a peer a large message, and reports `Request::ProbeArrived` if it arrives.
+    fn probe_link(&mut self, _raft_id: u64) {}
 
     /// Returns whether a peer is reachable, if known.
     fn is_reachable(&self, _raft_id: u64) -> Option<bool> {

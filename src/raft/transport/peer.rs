@@ -19,12 +19,12 @@ use tonic::{Code, Status};
 
 use super::send_queue::Queue;
 use super::{Contact, Shared, handshake, snapshot};
-use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
+use crate::api::admin::{CapabilitiesRequest, PeerMessage};
 use crate::api::raftpb;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
-use crate::identity::tls::connect::{ConnectError, OnClose, connect_raft};
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_manager, connect_raft};
 use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
 use crate::runtime::Backoff;
@@ -54,11 +54,14 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The size of a probe, which fills several packets even with jumbo frames.
+const PROBE_BYTES: usize = 32 * 1024;
 
 /// A handle to a peer's task, which stops when this is dropped.
 pub(crate) struct Peer {
     link: Arc<PeerLink>,
     _task: AbortOnDropHandle<()>,
+    _probe: Option<AbortOnDropHandle<()>>,
 }
 
 /// The state shared by a [`Peer`] and its task.
@@ -86,7 +89,11 @@ impl Peer {
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
         let _task = AbortOnDropHandle::new(link.shared.raft_runtime.spawn(task.run()));
-        Peer { link, _task }
+        Peer {
+            link,
+            _task,
+            _probe: None,
+        }
     }
 
     pub(crate) fn addr(&self) -> &str {
@@ -107,6 +114,19 @@ impl Peer {
         self.link.queue.push(message)
     }
 
+    /// Tests in the background whether a large message reaches the peer. Cancels the last probe.
+    pub(crate) fn probe_link(&mut self) {
+        let link = self.link.clone();
+        let task = self.link.shared.runtime.spawn(async move {
+            if tokio::time::timeout(SEND_TIMEOUT_MAX, link.send_probe()).await == Ok(true) {
+                link.shared.report(Request::ProbeArrived {
+                    raft_id: link.raft_id,
+                });
+            }
+        });
+        self._probe = Some(AbortOnDropHandle::new(task));
+    }
+
     /// Stops the task after a grace period for queued messages.
     pub(crate) fn stop_after_grace_period(self) {
         self.link.shared.runtime.clone().spawn(async move {
@@ -117,6 +137,23 @@ impl Peer {
 }
 
 impl PeerLink {
+    /// Sends a large request, and returns whether the peer responded. The request has a connection
+    /// of its own, because a lost packet blocks all messages behind it.
+    async fn send_probe(&self) -> bool {
+        let Ok(channel) = connect_manager(&self.shared.security, &self.addr).await else {
+            return false;
+        };
+
+        let request = CapabilitiesRequest {
+            padding: vec![0; PROBE_BYTES],
+        };
+        match PeerClient::new(channel).capabilities(request).await {
+            Ok(_) => true,
+            // A Docker Engine lacks this call, so its link cannot be tested.
+            Err(status) => status.code() == Code::Unimplemented,
+        }
+    }
+
     fn send_snapshot(&self, message: raftpb::Message) {
         let (shared, addr) = (self.shared.clone(), self.addr.clone());
         let runtime = shared.runtime.clone();

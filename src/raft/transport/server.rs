@@ -99,12 +99,6 @@ impl RaftRpc {
         Ok(caller)
     }
 
-    /// Returns the `fault` and the `damaged_dir` that this member reports to its peers.
-    fn fault(&self) -> (String, Option<String>) {
-        let status = self.member.status();
-        (status.storage_error.unwrap_or_default(), status.damaged_dir)
-    }
-
     /// Returns the `Raft` server, which is never proxied.
     pub(crate) fn raft_server(&self) -> RaftServer<RaftRpc> {
         RaftServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -424,7 +418,10 @@ impl Peer for PeerService {
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
             capabilities.last_write_unix_s = raft.directory.last_write_unix_s();
-            (capabilities.fault, capabilities.damaged_dir) = raft.fault();
+            let status = raft.member.status();
+            capabilities.fault = status.storage_error.unwrap_or_default();
+            capabilities.damaged_dir = status.damaged_dir;
+            capabilities.health = Some(status.health);
             capabilities.allows_engine_managers = raft.allow_engine_managers;
             capabilities.peer_addrs = raft.directory.addresses();
             if let Some(hello) = Hello::from_request(&request)? {
@@ -499,6 +496,18 @@ struct InboundStream {
 }
 
 impl InboundStream {
+    /// Returns an acknowledgement, which also tells the peer of this member's current faults.
+    fn ack(&self) -> PeerAck {
+        let raft = self.service.raft.as_ref();
+        let status = raft.map(|raft| raft.member.status()).unwrap_or_default();
+        PeerAck {
+            received: self.received,
+            fault: status.storage_error.unwrap_or_default(),
+            damaged_dir: status.damaged_dir,
+            health: Some(status.health),
+        }
+    }
+
     /// Processes messages until an acknowledgement is due. Returns `None` when the stream ends.
     async fn next_ack(&mut self) -> Option<Result<PeerAck, Status>> {
         let stop = self.service.stop.clone();
@@ -510,9 +519,7 @@ impl InboundStream {
                 () = tokio::time::sleep_until(self.next_ack_at), if has_unacked => {
                     self.acked = self.received;
                     self.next_ack_at = Instant::now() + ACK_INTERVAL;
-                    let raft = self.service.raft.as_ref();
-                    let (fault, damaged_dir) = raft.map(RaftRpc::fault).unwrap_or_default();
-                    return Some(Ok(PeerAck { received: self.received, fault, damaged_dir }));
+                    return Some(Ok(self.ack()));
                 }
                 message = self.incoming.message() => {
                     let message = match message {

@@ -491,6 +491,15 @@ impl Backups {
                 () = self.wait_for_change(&mut layout_budget), if failures == 0 => {}
                 () = self.wait_for_deploy(&mut deploy_budget, &directory), if failures == 0 => {}
             }
+
+            // Backups of a wrong state would displace the good ones. Both a rejoin and a forced
+            // recovery start a new schedule.
+            if self.parts.member.status().health.diverged {
+                tracing::warn!("scheduled backups stopped: state differs from the majority");
+                self.state.lock().next_unix_s = None;
+                return;
+            }
+
             let trigger = Trigger::Schedule(interval);
             match self.back_up(trigger, None, None, |_| {}).await {
                 Ok(_) => failures = 0,

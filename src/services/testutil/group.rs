@@ -86,7 +86,7 @@ impl FakeGroup {
         });
     }
 
-    /// Returns the removals and leadership transfers so far.
+    /// Returns the removals, divergence marks and leadership transfers so far.
     pub(crate) fn operations(&self) -> Vec<String> {
         self.operations.lock().clone()
     }
@@ -136,6 +136,11 @@ impl Group for FakeGroup {
             members.retain(|member| member.raft_id != raft_id);
         }
         Ok(())
+    }
+
+    async fn mark_diverged(&self) -> bool {
+        self.operations.lock().push("mark diverged".to_owned());
+        true
     }
 
     async fn transfer_leadership(&self) -> Result<(), RaftError> {

@@ -57,6 +57,8 @@ pub(crate) struct Data {
     pub corrupt_index: Option<u64>,
     /// The position up to which a disk rollback lost acknowledged entries. Index 0 means none.
     pub lost: LogPosition,
+    /// The raft ID under which the member was marked as diverged.
+    diverged_as: Option<u64>,
     /// The commit index that survives a crash.
     synced_commit: u64,
     /// The state that survives a power loss.
@@ -313,6 +315,15 @@ impl LogStore for Disk {
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
         self.write_log(|data| data.lost = lost)
+    }
+
+    fn is_marked_diverged(&self) -> Result<bool, DiskError> {
+        let data = &self.lock().data;
+        Ok(data.diverged_as == Some(data.raft_id))
+    }
+
+    fn mark_diverged(&mut self) -> Result<(), DiskError> {
+        self.write_log(|data| data.diverged_as = Some(data.raft_id))
     }
 
     fn size_bytes(&self) -> u64 {

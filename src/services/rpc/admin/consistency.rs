@@ -2,9 +2,10 @@
 //!
 //! The leader appends a *marker*, a log entry that makes every member hash its objects when it
 //! applies that entry ([`crate::storage::inspect::state_hash`]), and then asks each for its hash.
-//! The majority's hash is taken as correct. A leader that disagrees with it transfers leadership,
-//! since it would otherwise serve requests from a wrong state. The result is logged and reported in
-//! `Admin.Status`. The gRPC API calls a hash a *fingerprint*.
+//! The majority's hash is taken as correct. A member with another hash is marked as diverged, which
+//! keeps it from leading until it has rejoined. A read error may pass, so it marks no member, but a
+//! leader that has one transfers leadership. The result is logged and reported in `Admin.Status`.
+//! The gRPC API calls a hash a *fingerprint*.
 //!
 //! The check never modifies objects or membership. Docker Engine managers do not support it.
 
@@ -14,11 +15,14 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::api::admin::consistency_client::ConsistencyClient;
 use crate::api::admin::consistency_server::{Consistency, ConsistencyServer};
-use crate::api::admin::{ConsistencyReport, MemberStateHash, StateHashRequest, StateHashResponse};
+use crate::api::admin::{
+    ConsistencyReport, MarkDivergedRequest, MarkDivergedResponse, MemberStateHash,
+    StateHashRequest, StateHashResponse,
+};
 use crate::api::time;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
@@ -36,9 +40,15 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 const LOCAL_HASH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for another member, which hashes concurrently and may be busier.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for another member to store that it has diverged.
+const MARK_TIMEOUT: Duration = Duration::from_secs(30);
+
+const MARK_NOT_STORED: &str = "cannot store the divergence mark: the raft log accepts no writes";
 
 /// A function that requests a member's state hash at a log index.
 type RequestHash = dyn Fn(&MemberView, u64) -> BoxFuture<'static, MemberState> + Send + Sync;
+/// A function that tells a member that it has diverged.
+type RequestMark = dyn Fn(&MemberView) -> BoxFuture<'static, Result<(), Status>> + Send + Sync;
 
 /// The state reported by one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,6 +118,7 @@ impl Comparison {
 pub(crate) struct ConsistencyCheck {
     group: Arc<dyn Group>,
     request_hash: Arc<RequestHash>,
+    request_mark: Arc<RequestMark>,
     local_hashes: StateHashes,
     report: Arc<Mutex<Option<ConsistencyReport>>>,
 }
@@ -118,8 +129,12 @@ impl ConsistencyCheck {
         security: Arc<SecurityConfig>,
         local_hashes: StateHashes,
     ) -> ConsistencyCheck {
+        let mark_security = security.clone();
         ConsistencyCheck {
             group,
+            request_mark: Arc::new(move |member| {
+                Box::pin(request_mark(mark_security.clone(), member.clone()))
+            }),
             request_hash: Arc::new(move |member, index| {
                 Box::pin(request_hash(security.clone(), member.addr.clone(), index))
             }),
@@ -167,17 +182,47 @@ impl ConsistencyCheck {
         let by_member: Vec<_> = members.iter().zip(&states).collect();
         let report = report(local.index, comparison, &by_member);
         log_report(comparison, &report);
-        *self.report.lock() = Some(report);
-        let has_diverged = by_member.iter().any(|(member, state)| {
-            member.raft_id == self.group.raft_id() && comparison.contradicts(state)
-        });
-        if !has_diverged {
-            return Ok(INTERVAL);
+
+        // Mark the other members before the alarm is raised, because an operator may react to it by
+        // restarting this leader.
+        let mut delay = INTERVAL;
+        let mut own_fault = None;
+        for (member, state) in by_member {
+            if !comparison.contradicts(state) {
+                continue;
+            }
+            if member.raft_id == self.group.raft_id() {
+                own_fault = Some(state);
+            } else if matches!(state, MemberState::Hash(_))
+                && let Err(status) = (self.request_mark)(member).await
+            {
+                let error = status.message();
+                tracing::warn!(node = member.node_id, error, "cannot mark diverged manager");
+                delay = INITIAL_DELAY;
+            }
         }
-        tracing::error!("leader state differs from the majority; transferring leadership");
-        match self.group.transfer_leadership().await {
-            Ok(()) => Ok(INITIAL_DELAY),
-            Err(error) => Err(format!("cannot transfer leadership: {error}")),
+        *self.report.lock() = Some(report);
+
+        // This comes last, because the end of leadership cancels the check.
+        if let Some(state) = own_fault {
+            self.give_up_leadership(state).await?;
+            delay = INITIAL_DELAY;
+        }
+        Ok(delay)
+    }
+
+    /// Ends the leadership of this manager, whose `state` contradicts the majority.
+    async fn give_up_leadership(&self, state: &MemberState) -> Result<(), String> {
+        if let MemberState::Corrupt(error) = state {
+            tracing::error!(error, "leader state is unreadable; transferring leadership");
+            let result = self.group.transfer_leadership().await;
+            return result.map_err(|error| format!("cannot transfer leadership: {error}"));
+        }
+
+        if self.group.mark_diverged().await {
+            Ok(())
+        } else {
+            Err(MARK_NOT_STORED.to_owned())
         }
     }
 
@@ -259,6 +304,39 @@ impl Consistency for ConsistencyCheck {
             Err(error) => (Vec::new(), error),
         };
         Ok(Response::new(StateHashResponse { fingerprint, error }))
+    }
+
+    async fn mark_diverged(
+        &self,
+        request: Request<MarkDivergedRequest>,
+    ) -> Result<Response<MarkDivergedResponse>, Status> {
+        if request.get_ref().raft_id != self.group.raft_id() {
+            return Err(Status::not_found("this manager has another raft ID"));
+        }
+        if !self.group.mark_diverged().await {
+            return Err(Status::unavailable(MARK_NOT_STORED));
+        }
+        Ok(Response::new(MarkDivergedResponse {}))
+    }
+}
+
+/// Tells `member` that it has diverged, and waits until it has stored that.
+async fn request_mark(security: Arc<SecurityConfig>, member: MemberView) -> Result<(), Status> {
+    let call = async {
+        let channel = connect_manager(&security, &member.addr)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let request = MarkDivergedRequest {
+            raft_id: member.raft_id,
+        };
+        ConsistencyClient::new(channel).mark_diverged(request).await
+    };
+
+    match tokio::time::timeout(MARK_TIMEOUT, call).await {
+        // A manager of version 0.6 cannot be marked, so an early retry would not help.
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(()),
+        Ok(result) => result.map(drop),
+        Err(_) => Err(Status::deadline_exceeded("request timed out")),
     }
 }
 
@@ -362,6 +440,8 @@ mod tests {
     struct Replicas {
         replicas: Vec<Replica>,
         raft: Arc<FakeGroup>,
+        /// The raft IDs of the followers that were told that they have diverged.
+        marked: Arc<Mutex<Vec<u64>>>,
     }
 
     impl Replicas {
@@ -371,6 +451,7 @@ mod tests {
             let group = Replicas {
                 replicas: stores.map(Replica::new).collect(),
                 raft: FakeGroup::of(&[true; 3]),
+                marked: Arc::default(),
             };
             for id in ["a", "b"] {
                 let service = Service {
@@ -409,8 +490,13 @@ mod tests {
         /// Returns a replica's check, which calls the other replicas' gRPC handlers directly.
         fn check(self: &Arc<Replicas>, replica: usize) -> ConsistencyCheck {
             let replicas = self.clone();
+            let marked = self.marked.clone();
             ConsistencyCheck {
                 group: self.raft.clone(),
+                request_mark: Arc::new(move |member| {
+                    marked.lock().push(member.raft_id);
+                    Box::pin(async { Ok(()) })
+                }),
                 request_hash: Arc::new(move |member, index| {
                     replicas.replicate();
                     let server = replicas.check(member.raft_id as usize - 1);
@@ -429,7 +515,7 @@ mod tests {
         async fn compare(self: &Arc<Replicas>) -> (bool, ConsistencyReport) {
             let check = self.check(0);
             let delay = check.compare(&self.replicas[0].store).await.unwrap();
-            // Only a leadership transfer shortens the delay.
+            // Here, only the end of leadership shortens the delay.
             let still_leader = delay == INTERVAL;
             (still_leader, check.report().unwrap())
         }
@@ -460,7 +546,7 @@ mod tests {
             (false, "different")
         );
         assert_eq!(diverged(&report), ["n1"]);
-        assert_eq!(group.raft.operations(), ["transfer"]);
+        assert_eq!(group.raft.operations(), ["mark diverged"]);
 
         // A second, different divergence leaves no majority.
         rename_service_in_db(&group.replicas[1].store, "b", "altered otherwise");
@@ -471,6 +557,7 @@ mod tests {
         );
         let hashes = report.members.iter().map(|member| &member.fingerprint);
         assert_eq!(hashes.collect::<std::collections::BTreeSet<_>>().len(), 3);
+        assert!(group.marked.lock().is_empty());
         group.stop().await;
     }
 
@@ -481,6 +568,37 @@ mod tests {
         let (still_leader, report) = group.compare().await;
         assert_eq!((still_leader, report.outcome.as_str()), (true, "different"));
         assert_eq!(diverged(&report), ["n3"]);
+        assert_eq!(*group.marked.lock(), [3]);
+        group.stop().await;
+    }
+
+    #[tokio::test]
+    async fn errors_and_silence_mark_no_member() {
+        let group = Replicas::new().await;
+        for state in [
+            MemberState::Corrupt("bad row".into()),
+            MemberState::Unknown("away".into()),
+        ] {
+            let mut check = group.check(0);
+            let request_hash = check.request_hash.clone();
+            check.request_hash = Arc::new(move |member, index| {
+                if member.raft_id != 3 {
+                    return request_hash(member, index);
+                }
+                Box::pin(std::future::ready(state.clone()))
+            });
+            check.compare(&group.replicas[0].store).await.unwrap();
+            assert!(group.marked.lock().is_empty());
+        }
+        group.stop().await;
+    }
+
+    #[tokio::test]
+    async fn late_mark_spares_a_manager_that_has_rejoined() {
+        let group = Replicas::new().await;
+        let request = Request::new(MarkDivergedRequest { raft_id: 7 });
+        group.check(0).mark_diverged(request).await.unwrap_err();
+        assert!(group.raft.operations().is_empty());
         group.stop().await;
     }
 

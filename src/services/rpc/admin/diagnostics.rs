@@ -113,6 +113,9 @@ impl Diagnostics {
             leader: member.leader,
             reachable: member.reachable,
             stopped: member.stopped,
+            stalled: member.stalled,
+            lossy_link: member.lossy_link,
+            diverged: member.diverged,
             match_index: member.match_index,
             learner: member.learner,
             catch_up: member.catch_up.map(|progress| CatchUp {

@@ -1,0 +1,239 @@
+//! The leader's tracking of whether the other voters store what it sends them.
+//!
+//! A response proves little. A manager with a frozen disk still acknowledges messages in its
+//! transport, and a link with a wrong MTU carries heartbeats but no large entry. A voter therefore
+//! makes progress only if it has the whole log, its match index grows, or it receives a snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft::{Progress, ProgressState, SnapshotStatus};
+
+use crate::raft::membership::Members;
+
+/// The time that a voter gets to install a snapshot. It sends no raft messages meanwhile.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The history of one voter since its last progress.
+#[derive(Default)]
+struct Follower {
+    matched: u64,
+    /// The time without progress.
+    waited: Duration,
+    /// The part of `waited` in which the voter was reachable. A manager that returns after a long
+    /// downtime must not be reported before it had a chance to catch up.
+    waited_while_reachable: Duration,
+    /// The outcome of the last snapshot transfer.
+    last_transfer: Option<SnapshotStatus>,
+    is_transfer_running: bool,
+}
+
+impl Follower {
+    /// Returns whether a snapshot explains why the match index does not grow.
+    fn is_receiving_snapshot(&self) -> bool {
+        match self.last_transfer {
+            // The transport ends a transfer that hangs, so this wait has a bound.
+            None => self.is_transfer_running,
+            Some(SnapshotStatus::Finish) => self.waited < INSTALL_TIMEOUT,
+            // raft-rs retries forever. A retry counts once the voter has stored a chunk.
+            Some(SnapshotStatus::Failure) => false,
+        }
+    }
+}
+
+/// The progress of the other voters.
+pub(super) struct Replication {
+    stall_timeout: Duration,
+    /// Empty unless this member leads.
+    followers: BTreeMap<u64, Follower>,
+    /// The voters that have made no progress for `stall_timeout`. A follower copies this set from
+    /// its leader, and keeps it if it is elected, so that an election does not end an alarm.
+    stalled: BTreeSet<u64>,
+}
+
+impl Replication {
+    pub(crate) fn new(stall_timeout: Duration) -> Replication {
+        Replication {
+            stall_timeout,
+            followers: BTreeMap::new(),
+            stalled: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn stalled(&self) -> &BTreeSet<u64> {
+        &self.stalled
+    }
+
+    /// Adopts the leader's list of stalled voters.
+    pub(crate) fn set_stalled(&mut self, voters: &[u64]) {
+        self.stalled = voters.iter().copied().collect();
+    }
+
+    /// Forgets the match indexes and timers, which are valid for one term.
+    pub(crate) fn end_term(&mut self) {
+        self.followers.clear();
+    }
+
+    /// Forgets all members but the voters that follow `leader`.
+    pub(crate) fn retain_followers(&mut self, members: &Members, leader: u64) {
+        self.followers.retain(|id, _| members.is_voter(*id));
+        self.stalled
+            .retain(|id| *id != leader && members.is_voter(*id));
+    }
+
+    /// Records a voter's state at a poll, `elapsed` after the previous poll. The leader's log ends
+    /// at `last_index`.
+    pub(crate) fn observe(
+        &mut self,
+        raft_id: u64,
+        progress: &Progress,
+        last_index: u64,
+        is_reachable: bool,
+        elapsed: Duration,
+    ) {
+        let follower = self.followers.entry(raft_id).or_default();
+        if progress.matched > follower.matched || progress.matched >= last_index {
+            follower.matched = progress.matched;
+            self.record_progress(raft_id);
+            return;
+        }
+
+        follower.is_transfer_running = progress.state == ProgressState::Snapshot;
+        follower.waited += elapsed;
+        if is_reachable {
+            follower.waited_while_reachable += elapsed;
+        }
+
+        let is_stalled = follower.waited_while_reachable >= self.stall_timeout
+            && !follower.is_receiving_snapshot();
+        if is_stalled && self.stalled.insert(raft_id) {
+            tracing::warn!(raft_id = format!("{raft_id:x}"), "voter stores no entries");
+        }
+    }
+
+    /// Records that a voter has stored entries or a chunk of a snapshot.
+    pub(crate) fn record_progress(&mut self, raft_id: u64) {
+        if let Some(follower) = self.followers.get_mut(&raft_id) {
+            *follower = Follower {
+                matched: follower.matched,
+                ..Follower::default()
+            };
+            self.stalled.remove(&raft_id);
+        }
+    }
+
+    /// Records the end of a snapshot transfer.
+    pub(crate) fn record_transfer(&mut self, raft_id: u64, status: SnapshotStatus) {
+        if status == SnapshotStatus::Finish {
+            self.record_progress(raft_id);
+        }
+        if let Some(follower) = self.followers.get_mut(&raft_id) {
+            follower.last_transfer = Some(status);
+        }
+    }
+
+    /// Returns whether a voter, reachable or not, has made no progress for `limit`.
+    pub(crate) fn is_stuck(&self, raft_id: u64, limit: Duration) -> bool {
+        self.followers
+            .get(&raft_id)
+            .is_some_and(|follower| follower.waited >= limit && !follower.is_receiving_snapshot())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VOTER: u64 = 2;
+    const LAST_INDEX: u64 = 10_000;
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    struct Fixture {
+        replication: Replication,
+        progress: Progress,
+        is_reachable: bool,
+    }
+
+    impl Fixture {
+        fn new() -> Fixture {
+            Fixture {
+                replication: Replication::new(TIMEOUT),
+                progress: Progress::new(1, 1),
+                is_reachable: true,
+            }
+        }
+
+        fn is_stalled_after(&mut self, seconds: u64) -> bool {
+            let second = Duration::from_secs(1);
+            for _ in 0..seconds {
+                self.replication.observe(
+                    VOTER,
+                    &self.progress,
+                    LAST_INDEX,
+                    self.is_reachable,
+                    second,
+                );
+            }
+            self.replication.stalled().contains(&VOTER)
+        }
+    }
+
+    #[test]
+    fn voter_is_judged_by_progress_and_not_by_distance() {
+        let mut voter = Fixture::new();
+        for matched in [1, 2, 3, LAST_INDEX - 1] {
+            voter.progress.matched = matched;
+            assert!(!voter.is_stalled_after(30));
+        }
+        assert!(voter.is_stalled_after(1));
+
+        voter.progress.matched = LAST_INDEX;
+        assert!(!voter.is_stalled_after(100));
+    }
+
+    #[test]
+    fn downtime_neither_counts_as_a_stall_nor_hides_one() {
+        let mut voter = Fixture::new();
+        assert!(!voter.is_stalled_after(20));
+        voter.is_reachable = false;
+        assert!(!voter.is_stalled_after(100));
+        assert!(voter.replication.is_stuck(VOTER, TIMEOUT));
+
+        voter.is_reachable = true;
+        assert!(!voter.is_stalled_after(9));
+        assert!(voter.is_stalled_after(1));
+    }
+
+    #[test]
+    fn slow_snapshot_is_progress_but_a_failing_one_is_not() {
+        let mut voter = Fixture::new();
+        voter.progress.become_snapshot(LAST_INDEX);
+        assert!(!voter.is_stalled_after(60));
+        assert!(!voter.replication.is_stuck(VOTER, TIMEOUT));
+
+        voter
+            .replication
+            .record_transfer(VOTER, SnapshotStatus::Failure);
+        assert!(voter.is_stalled_after(1));
+        assert!(voter.replication.is_stuck(VOTER, TIMEOUT));
+
+        // The retry delivers a chunk and completes, but the installation hangs.
+        voter.replication.record_progress(VOTER);
+        assert!(!voter.is_stalled_after(60));
+        voter
+            .replication
+            .record_transfer(VOTER, SnapshotStatus::Finish);
+        voter.progress.become_probe();
+        assert!(!voter.is_stalled_after(299));
+        assert!(voter.is_stalled_after(1));
+    }
+
+    #[test]
+    fn new_leader_keeps_the_alarm_until_the_voter_makes_progress() {
+        let mut voter = Fixture::new();
+        voter.replication.set_stalled(&[VOTER]);
+        assert!(voter.is_stalled_after(1));
+        voter.progress.matched = 1;
+        assert!(!voter.is_stalled_after(1));
+    }
+}
