@@ -46,9 +46,9 @@ groups:
           summary: Manager {{ $labels.subject }} is unreachable
       - alert: SwarmFollowerLag
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="follower_lag"})
-        for: 5m
+        for: 30s
         annotations:
-          summary: Manager {{ $labels.subject }} lags behind the leader
+          summary: Manager {{ $labels.subject }} stores no new entries
       - alert: SwarmLowDisk
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="low_disk"})
         for: 1m

@@ -52,8 +52,6 @@ const EXTRA_ELECTIONS_MAX: usize = 1;
 /// Time after which a demotion counts as deferred although enough managers are reachable. It
 /// normally takes less than a second.
 const DEMOTION_SECS_MAX: i64 = 5;
-/// Number of committed log entries that a follower may lack.
-const LAG_ENTRIES_MAX: u64 = 5000;
 /// Twice the time for which constant deploys can delay a backup.
 const UNSAVED_SECS_MAX: i64 = 30 * MINUTE;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
@@ -324,6 +322,14 @@ impl Checks<'_> {
             && voters.any(|voter| voter.raft_id == status.raft_id && voter.damaged)
     }
 
+    /// Returns whether the reachable voters that have not diverged are a quorum.
+    fn has_quorum_without_diverged(&self) -> bool {
+        let members = &self.facts.raft_status().members;
+        let voters = members.iter().filter(|member| !member.learner);
+        let counted = voters.map(|voter| voter.reachable && !self.facts.is_diverged(voter.raft_id));
+        QuorumStatus::of(counted).has_quorum()
+    }
+
     /// Returns the cause of a missing leader, and the remedies.
     fn no_leader(&self) -> (Kind, String, Vec<ManagerRemedy>) {
         use ManagerRemedy::{CheckLink, CompareStatuses, Recover, StartMissing};
@@ -334,6 +340,26 @@ impl Checks<'_> {
         }
         let quorum = QuorumStatus::from(raft);
         let mut voters = raft.members.iter().filter(|member| !member.learner);
+        if quorum.has_quorum()
+            && !self.has_quorum_without_diverged()
+            && let Some(diverged) = voters
+                .clone()
+                .find(|voter| voter.reachable && voter.diverged)
+        {
+            let cause = format!(
+                "the managers have not elected a leader, and {}, which may have the latest writes, \
+                 cannot lead because its data differs: {quorum}",
+                diverged.name
+            );
+            let addr = diverged.addr.clone();
+            let fix = vec![StartMissing, ManagerRemedy::RecoverDiverged { addr }];
+            return (
+                Kind::QuorumLost,
+                cause,
+                self.obstacle_fix.clone().unwrap_or(fix),
+            );
+        }
+
         // Managers that are only silent may have a leader of their own, beyond a broken link.
         let may_have_leader = self.obstacle_fix.is_none()
             && QuorumStatus::of(voters.clone().map(|voter| !voter.stopped)).has_quorum();
@@ -549,6 +575,8 @@ impl Checks<'_> {
                 }];
                 self.add_obstacle(Kind::DiskFull, Warning, name, message, fix);
             }
+            // `consistency` reports this member.
+            Fault::Storage if member.diverged => {}
             Fault::Storage => {
                 let message = format!("{manager}: {}", member.storage_error);
                 let fix = if let Some(dir) = &member.damaged_dir {
@@ -606,12 +634,23 @@ impl Checks<'_> {
 
     fn replication(&mut self, member: &MemberStatus) {
         let (raft, name) = (self.facts.raft_status(), &member.name);
-        let lag = self.facts.lag(member).unwrap_or(0);
-        if member.reachable && !member.learner && lag > LAG_ENTRIES_MAX {
-            let message = format!("manager {name} is {lag} log entries behind the leader");
+        if member.reachable && !member.learner && member.stalled {
+            let voters = raft.members.iter().filter(|member| !member.learner);
+            let storing = QuorumStatus::of(voters.map(|voter| voter.reachable && !voter.stalled));
+            let severity = critical_if(!storing.has_quorum());
+            let message = format!("manager {name} responds, but stores no new log entries");
             let fix = [ManagerRemedy::CheckFollower];
-            self.add(Kind::FollowerLag, Warning, name, message, fix);
+            self.add(Kind::FollowerLag, severity, name, message, fix);
         }
+        if member.reachable && member.lossy_link {
+            let message = format!(
+                "manager {name} stepped down as leader, because its large messages do not reach \
+                 the other managers"
+            );
+            let fix = [ManagerRemedy::CheckMtu];
+            self.add(Kind::LossyLink, Warning, name, message, fix);
+        }
+
         // A member's tick is 0 until it has been contacted. Releases differ in their default.
         let tick = member.raft_tick_ms;
         if let Some(own) = raft.members.iter().find(|own| own.raft_id == raft.raft_id)
@@ -628,27 +667,39 @@ impl Checks<'_> {
     }
 
     fn consistency(&mut self) {
-        let Some(report) = self.facts.failed_consistency_check() else {
+        let facts = self.facts;
+        if !facts.states_differ() {
+            return;
+        }
+
+        let diverged: Vec<&MemberStatus> = facts
+            .raft_status()
+            .members
+            .iter()
+            .filter(|member| facts.is_diverged(member.raft_id))
+            .collect();
+        let Some(first) = diverged.first() else {
+            let message = "the managers hold different data: no majority agrees";
+            let fix = [ManagerRemedy::CompareBackups];
+            self.add(Kind::StateDiverged, Critical, CLUSTER, message, fix);
             return;
         };
-        let diverged = report.members.iter().filter(|member| member.differs);
-        let diverged = Vec::from_iter(diverged.map(|member| self.facts.node_name(&member.node_id)));
-        let (cause, fix) = if diverged.is_empty() {
-            (
-                "no majority agrees".to_owned(),
-                [ManagerRemedy::CompareBackups],
-            )
-        } else {
-            (
-                format!("the majority differs from {}", diverged.join(", ")),
-                [ManagerRemedy::RejoinDiverged {
-                    rejoin: self.rejoin(None),
-                }],
-            )
-        };
+
+        // A manager that rejoins gives up its vote, so the others must be a quorum without it.
+        let mut fix = Vec::new();
+        if !self.has_quorum_without_diverged() {
+            fix.push(ManagerRemedy::AddVoters);
+        }
+        let mut rejoin = self.rejoin(None);
+        if let Some(dir) = &first.damaged_dir {
+            rejoin.state_dir = dir.into();
+        }
+        fix.push(ManagerRemedy::RejoinDiverged { rejoin });
+
+        let names: Vec<&str> = diverged.iter().map(|member| member.name.as_str()).collect();
         let message = format!(
-            "the managers hold different data at index {}: {cause}",
-            report.index
+            "the managers hold different data: the majority differs from {}",
+            names.join(", ")
         );
         self.add(Kind::StateDiverged, Critical, CLUSTER, message, fix);
     }
@@ -797,8 +848,9 @@ impl Checks<'_> {
             }];
             self.add(Kind::BackupUnprotected, Warning, name, message, fix);
         }
-        // The remedy for a stale backup would save a state that the operator has not accepted yet.
-        if backups.paused {
+        // The remedy for a stale backup would save a state that the operator has not accepted yet,
+        // or that is wrong.
+        if backups.paused || self.facts.is_diverged(manager.status.raft_id) {
             return;
         }
         if backups.outdated {

@@ -130,6 +130,31 @@ impl Facts {
         })
     }
 
+    /// Returns whether the state of the member `raft_id` differs from a majority's. The member's own
+    /// mark outlasts the leader that ran the check. The leader's report also covers the members that
+    /// are not marked: those of version 0.6, and those with a read error.
+    pub(crate) fn is_diverged(&self, raft_id: u64) -> bool {
+        let is_marked = self
+            .managers()
+            .flat_map(|manager| &manager.status.members)
+            .any(|member| member.raft_id == raft_id && member.diverged);
+        let is_reported = self
+            .failed_consistency_check()
+            .into_iter()
+            .flat_map(|report| &report.members)
+            .any(|member| member.raft_id == raft_id && member.differs);
+        is_marked || is_reported
+    }
+
+    /// Returns whether the managers are known to hold different states.
+    pub(crate) fn states_differ(&self) -> bool {
+        let members = &self.raft_status().members;
+        self.failed_consistency_check().is_some()
+            || members
+                .iter()
+                .any(|member| self.is_diverged(member.raft_id))
+    }
+
     /// Returns the name of a manager, or `id` if it is not a member.
     pub(crate) fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
         let mut members = self.raft_status().members.iter();

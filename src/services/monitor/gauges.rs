@@ -13,7 +13,7 @@ use super::facts::Facts;
 use crate::api::findings::Severity;
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
-use crate::raft::QuorumStatus;
+use crate::raft::failure_tolerance;
 use crate::services::model::wait::PendingReason;
 use crate::services::rpc::dispatcher::Dispatcher;
 use crate::storage::Store;
@@ -135,7 +135,6 @@ impl Gauges {
 
     fn add_raft(&self, facts: &Facts) -> Result<()> {
         let status = &facts.local.status;
-        let quorum = QuorumStatus::from(status);
         self.set("swarm_raft_term", "Current term", status.term as f64)?;
         self.set(
             "swarm_raft_commit_index",
@@ -149,8 +148,8 @@ impl Gauges {
         )?;
         self.set(
             "swarm_raft_quorum_margin",
-            "Further managers that may fail; negative without a quorum",
-            quorum.reachable as f64 - quorum.needed as f64,
+            "Further managers that may fail; negative without a healthy quorum",
+            failure_tolerance(status) as f64,
         )?;
         self.set(
             "swarm_raft_split_brain",
@@ -159,8 +158,8 @@ impl Gauges {
         )?;
         self.set(
             "swarm_manager_states_differ",
-            "1 on the leader if managers hold different states",
-            facts.failed_consistency_check().is_some(),
+            "1 if managers are known to hold different states",
+            facts.states_differ(),
         )?;
         let set_lag = self.register(
             "swarm_raft_follower_lag_entries",

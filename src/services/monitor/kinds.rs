@@ -28,7 +28,7 @@ pub(super) enum Kind {
     /// Critical. A forced recovery has left another manager behind.
     #[strum(serialize = "split_brain")]
     PeerLeftBehind,
-    /// Critical. The last consistency check found different data.
+    /// Critical. A consistency check found different data. Lasts until that manager has rejoined.
     StateDiverged,
     /// Critical. This manager waits for its unlock key.
     ManagerLocked,
@@ -53,6 +53,10 @@ pub(super) enum Kind {
     /// Warning. Managers of one release have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
+    /// Warning. A leader has stepped down because it could not commit, and its large messages still
+    /// do not arrive.
+    #[strum(serialize = "manager_unhealthy")]
+    LossyLink,
     /// Critical. A component of a manager is stalled.
     #[strum(serialize = "manager_unhealthy")]
     ComponentStalled,
@@ -62,7 +66,8 @@ pub(super) enum Kind {
     /// Critical. This manager cannot read its store.
     #[strum(serialize = "manager_unhealthy")]
     StoreUnreadable,
-    /// Warning. A voter lacks more than 5,000 entries.
+    /// Warning, or critical if no write can succeed. A voter responds, but has stored none of the
+    /// entries that it lacks for 30 seconds.
     FollowerLag,
     /// Warning, or critical below 256 MiB. Less than 1 GiB is free, or old backups had to make room
     /// for the last one.
@@ -251,7 +256,9 @@ mod tests {
             Kind::DemotionDeferred => NoCommand("it ends when the other managers have recovered"),
             Kind::TicksDiffer => NoCommand("it is an edit of the managers' settings"),
             Kind::ComponentStalled => NoCommand("the log must be read before a restart"),
-            Kind::LogRepaired | Kind::FollowerLag => NoCommand("the hardware must be checked"),
+            Kind::LogRepaired | Kind::FollowerLag | Kind::LossyLink => {
+                NoCommand("the hardware must be checked")
+            }
             Kind::StoreUnreadable => NoCommand("the result of a verification decides"),
             Kind::BackupFailed | Kind::BackupStale => {
                 Run(MONITORING, "doctor_reports_stale_backup")

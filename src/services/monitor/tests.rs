@@ -233,21 +233,57 @@ fn differing_ticks_and_diverged_managers_are_named() {
     assert_eq!(
         Vec::from_iter(messages),
         [
-            "the managers hold different data at index 7: the majority differs from host2",
+            "the managers hold different data: the majority differs from host2",
             "raft ticks differ: 1000 ms on host2, 100 ms on host1"
         ]
     );
 }
 
 #[test]
-fn replication_problems_are_reported() {
-    // A follower may lag 5,000 entries behind the commit index of 10,000. A match index of 0 means
-    // that its progress is not known yet.
-    let with_match_index =
-        |index| findings(|facts| facts.local.status.members[1].match_index = index);
+fn marked_manager_is_reported_without_the_leader_that_checked_it() {
+    let mut status = healthy().local.status;
+    status.members[2].diverged = true;
+    status.members[2].set_fault(Fault::Storage);
     assert_eq!(
-        [0, 4999, 5000].map(with_match_index),
-        ["", "warning follower_lag", ""]
+        findings(|facts| facts.local.status = status.clone()),
+        "critical state_diverged"
+    );
+
+    // The leader is lost, and the other two elect none.
+    status.is_leader = false;
+    status.leader_raft_id = 0;
+    status.leaderless_seconds = 31;
+    status.members[0].reachable = false;
+    let found = checks::evaluate_status(status);
+    assert_eq!(found[0].check, "quorum_lost");
+    let recovery = "`swarmctl cluster recover` on the manager at 10.0.0.3:2377";
+    assert!(found[0].fix.contains(recovery), "{found:?}");
+    assert_eq!(found[1].check, "state_diverged");
+    assert!(found[1].fix.starts_with("start or repair"), "{found:?}");
+}
+
+#[test]
+fn replication_problems_are_reported() {
+    // A follower that is far behind, but catches up, needs no operator.
+    assert_eq!(
+        findings(|facts| facts.local.status.members[1].match_index = 1),
+        ""
+    );
+    assert_eq!(
+        findings(|facts| facts.local.status.members[1].stalled = true),
+        "warning follower_lag"
+    );
+    let without_writes = findings(|facts| {
+        facts.local.status.members[1].stalled = true;
+        facts.local.status.members[2].reachable = false;
+    });
+    assert_eq!(
+        without_writes,
+        "critical follower_lag, warning manager_unreachable"
+    );
+    assert_eq!(
+        findings(|facts| facts.local.status.members[1].lossy_link = true),
+        "warning manager_unhealthy"
     );
     assert_eq!(
         findings(|facts| facts.local.status.split_brain.push(Default::default())),

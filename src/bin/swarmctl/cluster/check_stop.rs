@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
 use swarm_manager::cli::connect::control_socket;
-use swarm_manager::raft::QuorumStatus;
+use swarm_manager::raft::{QuorumStatus, is_healthy};
 
 const UNKNOWN: &str = "cannot tell whether the cluster needs this manager";
 
@@ -25,9 +25,11 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
         !status.locked,
         "{UNKNOWN}: it is locked; run `swarmctl unlock`"
     );
-    let voters = status.members.iter().filter(|member| !member.learner);
+    let mut voters = status.members.iter().filter(|member| !member.learner);
     let is_voter = voters.clone().any(|voter| voter.raft_id == status.raft_id);
-    let stay_up = voters.map(|voter| voter.reachable && voter.raft_id != status.raft_id);
+    let stay_up = voters
+        .clone()
+        .map(|voter| is_healthy(voter) && voter.raft_id != status.raft_id);
     if !is_voter || status.fenced || QuorumStatus::of(stay_up).has_quorum() {
         return Ok(());
     }
@@ -36,6 +38,8 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
         "add another manager, then "
     } else if quorum.reachable < quorum.voters {
         "start the other managers, then "
+    } else if !voters.all(is_healthy) {
+        "repair the managers that `swarmctl doctor` names, then "
     } else {
         ""
     };
@@ -54,13 +58,16 @@ mod tests {
 
     #[test]
     fn only_a_needed_voter_is_refused() {
-        // This manager comes first. A voter is `v`, or `-` if it is down. A learner is `l`.
+        // This manager comes first. A voter is `v`, `-` if it is down, or `s` if it is stalled. A
+        // learner is `l`.
         for (members, may_stop) in [
             ("v", false),
             ("vv", false),
             ("vvl", false),
             ("vvv", true),
             ("vv-", false),
+            ("vvs", false),
+            ("svv", true),
             ("v--", false),
             ("lvv-", true),
             ("vvvv-", true),
@@ -69,6 +76,7 @@ mod tests {
                 raft_id,
                 learner: kind == 'l',
                 reachable: kind != '-',
+                stalled: kind == 's',
                 ..Default::default()
             };
             let status = StatusResponse {

@@ -31,7 +31,7 @@ use swarm_manager::cli::output::{
     print_text_or_message,
 };
 use swarm_manager::cli::units::{format_duration, parse_duration};
-use swarm_manager::raft::QuorumStatus;
+use swarm_manager::raft::{QuorumStatus, failure_tolerance};
 use swarm_manager::services::monitor::evaluate_status;
 use token::TokenRole;
 
@@ -253,7 +253,7 @@ fn status_text(status: &StatusResponse) -> String {
         ("Node", status.host_id.clone()),
         ("Version", status.version.clone()),
         ("Leader", leader_text),
-        ("Managers", QuorumStatus::from(status).to_string()),
+        ("Managers", managers_text(status)),
         ("Epoch", format!("{:x}", status.epoch)),
         ("Raft term", status.term.to_string()),
         ("Raft log", raft_log),
@@ -314,6 +314,16 @@ fn status_text(status: &StatusResponse) -> String {
         text.push_str("\nMatch and lag are known to the leader only.\n");
     }
     text + &findings
+}
+
+/// Describes the quorum, and how many more failures it would survive.
+fn managers_text(status: &StatusResponse) -> String {
+    let quorum = QuorumStatus::from(status);
+    match failure_tolerance(status) {
+        ..0 => format!("{quorum}; too few are healthy"),
+        0 => format!("{quorum}; no further manager may fail"),
+        count => format!("{quorum}; {count} may fail"),
+    }
 }
 
 /// Lists each version with the members that run it. Returns `None` if all known versions agree.

@@ -28,6 +28,12 @@ pub enum ManagerRemedy {
     StartMissing,
     #[strum(to_string = "if they are lost for good, run `swarmctl cluster recover`")]
     Recover,
+    #[strum(
+        to_string = "if they are lost for good, run `swarmctl cluster recover` on the manager at \
+                     {addr}, which makes its differing data that of the cluster; to lose the \
+                     latest writes instead, stop that manager and recover another"
+    )]
+    RecoverDiverged { addr: String },
     #[strum(to_string = "start the other managers, including any that was recovered")]
     StartRecovered,
     #[strum(
@@ -93,8 +99,16 @@ pub enum ManagerRemedy {
     AddVoters,
     #[strum(to_string = "see the leader's log and wait")]
     AwaitCatchUp,
-    #[strum(to_string = "check its disk and network; `swarmctl cluster status` shows progress")]
+    #[strum(
+        to_string = "check its disk, and its network for a wrong MTU; stop no other manager until \
+                     `swarmctl cluster status` says that one may fail"
+    )]
     CheckFollower,
+    #[strum(
+        to_string = "check its network for a wrong MTU, which `ip link` shows; this warning ends \
+                     once large packets arrive"
+    )]
+    CheckMtu,
     #[strum(to_string = "start all managers with the same `--raft-tick`")]
     AlignTicks,
     #[strum(

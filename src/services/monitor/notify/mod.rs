@@ -185,7 +185,6 @@ fn observe_findings(mut facts: Facts) -> Observation {
 fn is_maintenance(facts: &Facts, finding: &Finding) -> bool {
     let kinds = [
         Kind::ManagerUnreachable,
-        Kind::FollowerLag,
         Kind::PairingFailed,
         Kind::PluginMissing,
     ];
