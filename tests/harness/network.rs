@@ -19,6 +19,8 @@ const MEMBERS_MAX: usize = 7;
 /// Chunks buffered per direction. Further data waits in the sender's socket.
 const BUFFERED_CHUNKS_MAX: usize = 256;
 const CHUNK_BYTES: usize = 16 * 1024;
+/// The largest chunk on a [`Link::SmallPacketsOnly`]. It lets a TLS handshake pass.
+const SMALL_CHUNK_BYTES_MAX: usize = 3000;
 
 /// The state of a directed link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub enum Link {
     Slow(Duration),
     /// Like packet loss: connections stay open, but data is held back until the link recovers.
     Lost,
+    /// Like a wrong MTU: a large chunk blocks its connection until the link recovers.
+    SmallPacketsOnly,
     /// The connections that the sender has dialled are closed, and so are new ones.
     Cut,
 }
@@ -211,21 +215,25 @@ impl Direction {
         mut to: OwnedWriteHalf,
     ) {
         while let Some((sent_at, chunk)) = chunks.recv().await {
-            if let Some(delay) = self.wait_while_lost().await {
+            if let Some(delay) = self.wait_while_lost(chunk.len()).await {
                 tokio::time::sleep_until(sent_at + delay).await;
             }
             if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
-        self.wait_while_lost().await;
+        self.wait_while_lost(0).await;
         let _ = to.shutdown().await;
     }
 
-    /// Waits until the link is no longer `Lost` and returns its delay, if any.
-    async fn wait_while_lost(&mut self) -> Option<Duration> {
+    /// Waits until the link carries a chunk of `bytes`, and returns its delay, if any.
+    async fn wait_while_lost(&mut self, bytes: usize) -> Option<Duration> {
         let (from, to) = (self.from, self.to);
-        let links = self.links.wait_for(|links| links[from][to] != Link::Lost);
+        let links = self.links.wait_for(|links| match links[from][to] {
+            Link::Lost => false,
+            Link::SmallPacketsOnly => bytes <= SMALL_CHUNK_BYTES_MAX,
+            Link::Open | Link::Slow(_) | Link::Cut => true,
+        });
         match links.await.map(|links| links[from][to]) {
             Ok(Link::Slow(delay)) => Some(delay),
             _ => None,

@@ -16,7 +16,9 @@ use super::monitoring::{
     EXIT_CRITICAL, EXIT_WARNING, ctl, prepare_joiner, start, wait_findings, wait_metric,
     wait_no_findings,
 };
-use crate::harness::members::{PROCESS_EXECUTOR, start_joiner, wait_applied, wait_converged};
+use crate::harness::members::{
+    PROCESS_EXECUTOR, leader_of, start_joiner, wait_applied, wait_converged,
+};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, recipe, wait_for};
 
@@ -303,6 +305,22 @@ mod slow {
                 .then_some(())
                 .ok_or(format!("{output:?}"))
         });
+
+        // The mark outlasts a restart of every manager, including the one that ran the check.
+        for index in [2, 0, 1] {
+            nodes[index].stop();
+            nodes[index].start_and_wait_ready();
+            wait_converged(&nodes);
+            assert_ne!(leader_of(&nodes), 2);
+        }
+        wait_findings(&nodes[0], EXIT_CRITICAL, &["state_diverged"]);
+        wait_for("check-downgrade names the mark", TIMEOUT, || {
+            let output = nodes[0].ctl_output(&["cluster", "check-downgrade"]);
+            let is_named = String::from_utf8_lossy(&output.stdout).contains("marked as diverged");
+            is_named.then_some(()).ok_or(format!("{output:?}"))
+        });
+        let preview = nodes[2].ctl(&["cluster", "recover", "--dry-run"]);
+        assert_contains(&preview, "Warning: this manager's data differed");
 
         let diverged = &mut nodes[2];
         let findings = wait_findings(diverged, EXIT_CRITICAL, &["state_diverged"]);

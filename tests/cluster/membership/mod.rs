@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod changes;
 pub mod clocks;
 pub mod failover;
+pub mod grey_failures;
 pub mod hangs;
 pub mod history_checker;
 pub mod joining;

@@ -67,6 +67,8 @@ pub(crate) enum Mechanism {
     /// After a start, a member supports only a candidate whose log is as up-to-date as that of
     /// every voter that it can reach, because its own disk may have been rolled back.
     FirstElectionRule,
+    /// A leader that cannot commit steps down, even if its heartbeats are answered.
+    Resignation,
 }
 
 /// A broken invariant.
@@ -103,6 +105,8 @@ struct SimOutbox {
     messages: Arc<Mutex<Vec<raftpb::Message>>>,
     /// The capabilities that each connected peer reported when the connection opened, by raft ID.
     peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
+    /// The raft IDs of the peers whose links are to be probed.
+    probes: Arc<Mutex<Vec<u64>>>,
 }
 
 impl Outbox for SimOutbox {
@@ -111,6 +115,10 @@ impl Outbox for SimOutbox {
             self.disk.lock().data.assert_backs(message);
         }
         self.messages.lock().extend(messages);
+    }
+
+    fn probe_link(&mut self, raft_id: u64) {
+        self.probes.lock().push(raft_id);
     }
 
     fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
@@ -174,8 +182,11 @@ pub(crate) struct Host {
     pub disk: Disk,
     /// Hosts can communicate only within their partition.
     pub partition: u8,
-    /// Whether the host receives heartbeats but no entries or snapshots, as during a long transfer.
+    /// Whether the host answers heartbeats, but stores no entries or snapshots.
     pub is_lagging: bool,
+    /// Whether the host's link loses large messages in both directions, as with a wrong MTU. Those
+    /// are snapshots, and appends with any entry but the empty first one of a term.
+    pub loses_large_messages: bool,
     /// The tick of the next start, which then has the default election timeout in ticks.
     pub tick: Option<Duration>,
     /// The step until which the member's threads hang, as in an fsync. Messages queue up meanwhile.
@@ -512,6 +523,12 @@ impl Cluster {
         }
     }
 
+    /// Tells a running member that its state differs from a majority's.
+    pub(crate) fn mark_diverged(&self, host: usize) {
+        let (reply, _) = tokio::sync::oneshot::channel();
+        self.request(host, Request::MarkDiverged { reply });
+    }
+
     /// Proposes a write on `host`, and returns its ID unless it was rejected.
     pub(crate) fn write(&mut self, host: usize) -> Option<u64> {
         let term = self.leader_term(host)?;
@@ -765,7 +782,7 @@ impl Cluster {
             ..
         } = disk.lock().data.clone();
         let record = FenceRecord::decode(raft_id, self.hosts[host].fence.as_deref());
-        let config = Config {
+        let mut config = Config {
             raft_id,
             is_fenced: record.is_raised(),
             seed: self.rng.random(),
@@ -773,6 +790,9 @@ impl Cluster {
             learner_timeout: Duration::from_secs(10),
             ..self.timing(host)
         };
+        if self.disabled == Some(Mechanism::Resignation) {
+            config.progress_timeouts = 1e6;
+        }
         let applied = Applied {
             index: state.applied.index,
             membership: state.membership,
@@ -962,10 +982,27 @@ impl Cluster {
         }
     }
 
+    fn carries_large_messages(&self, from: usize, to: usize) -> bool {
+        !self.hosts[from].loses_large_messages && !self.hosts[to].loses_large_messages
+    }
+
+    fn probe_link(&self, from: usize, raft_id: u64) {
+        let to = self.route(from, raft_id);
+        if to.is_some_and(|to| self.carries_large_messages(from, to)) {
+            self.request(from, Request::ProbeArrived { raft_id });
+        }
+    }
+
     fn send(&mut self, from: usize, mut message: raftpb::Message) {
         let is_lost = self.rng.random_bool(self.loss_probability);
         let has_data = !message.entries.is_empty() || message.snapshot.is_some();
-        let arrives = |to: &usize| !(is_lost || has_data && self.hosts[*to].is_lagging);
+        let is_large =
+            message.snapshot.is_some() || message.entries.iter().any(|entry| entry.data.is_some());
+        let arrives = |to: &usize| {
+            let is_ignored = has_data && self.hosts[*to].is_lagging;
+            let is_too_large = is_large && !self.carries_large_messages(from, *to);
+            !(is_lost || is_ignored || is_too_large)
+        };
         let sender = self.member(from).unwrap();
         let Some(to) = self.route(from, message.to()).filter(arrives) else {
             if message.snapshot.is_some() {
@@ -1083,6 +1120,10 @@ impl Cluster {
             }
         }
         let messages = std::mem::take(&mut *outbox.messages.lock());
+        let probes = std::mem::take(&mut *outbox.probes.lock());
+        for raft_id in probes {
+            self.probe_link(host, raft_id);
+        }
         for message in messages {
             self.send(host, message);
         }
@@ -1195,11 +1236,18 @@ impl Cluster {
         }
     }
 
+    fn is_healthy(&self, host: usize) -> bool {
+        !self.hosts[host].is_lagging && !self.hosts[host].loses_large_messages
+    }
+
     /// Returns whether the group around `host` should be able to commit. That requires that no
     /// reachable peer has a higher commit index, so that the host's configuration is current, and
     /// that the host can reach a majority of the voters. Voters that never caught up do not count,
-    /// and a fenced one is as good as down.
+    /// and one that is fenced, lags or loses large messages is as good as down.
     fn has_majority(&self, host: usize) -> bool {
+        if !self.is_healthy(host) {
+            return false;
+        }
         let Some(handle) = self.handle(host).filter(|handle| !handle.is_fenced()) else {
             return false;
         };
@@ -1219,6 +1267,7 @@ impl Cluster {
             raft_id == handle.raft_id()
                 || self
                     .route(host, raft_id)
+                    .filter(|peer| self.is_healthy(*peer))
                     .and_then(handle_in_epoch)
                     .is_some_and(|peer| peer.raft_id() == raft_id && !peer.is_fenced())
         };
@@ -1227,8 +1276,9 @@ impl Cluster {
         members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).has_quorum()
     }
 
-    /// Ends message loss and disk faults, but not partitions or outages. Checks that each connected
-    /// majority then commits a write, on a leader that has all acknowledged writes of its epoch.
+    /// Ends random message loss and disk faults, but not partitions, outages, lag or the loss of
+    /// large messages. Checks that each healthy and connected majority then commits a write, on a
+    /// leader that has all acknowledged writes of its epoch.
     pub(crate) fn check_liveness(&mut self) -> Result {
         (self.loss_probability, self.delay_steps_max) = (0.0, 0);
         for host in &self.hosts {

@@ -7,6 +7,7 @@
 mod cache;
 mod cluster;
 mod disk;
+mod grey_failures;
 mod random;
 mod script;
 mod stalls;

@@ -1,4 +1,4 @@
-//! Random fault schedules. `SWARM_SIM_SEED=N` runs only seed N.
+//! Random fault schedules. `SWARM_SIM_SEED=N` runs only seed N, and `N..M` a range.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -7,7 +7,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::cluster::{Cluster, HOSTS, Mechanism, Result, SECOND, Violation};
 use super::disk::{Crash, Fault};
-use crate::testutil::scale::short_or_full;
+use crate::testutil::scale::seed_count;
 
 const SEEDS: u64 = 200;
 const SOAK_SEEDS: u64 = 20_000;
@@ -24,6 +24,8 @@ enum Action {
     Partition,
     Heal,
     DegradeNetwork,
+    LoseLargeMessages,
+    StoreNothing,
     ChangeAddress,
     Demote,
     Wipe,
@@ -68,6 +70,9 @@ const FAULT_ACTIONS: [(Action, u32); 19] = [
     (Action::RebootSuccessor, 3),
     (Action::InterruptJoin, 2),
 ];
+/// Faults of hosts that still answer heartbeats. They last through the checks of liveness.
+const GREY_FAILURES: [(Action, u32); 2] =
+    [(Action::LoseLargeMessages, 4), (Action::StoreNothing, 2)];
 
 fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
     cluster.log(host, format!("{action:?}"));
@@ -83,7 +88,15 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         }
         Action::Corrupt => cluster.corrupt(host),
         Action::Partition => cluster.hosts[host].partition = cluster.rng.random_range(1..3),
-        Action::Heal => cluster.hosts.iter_mut().for_each(|host| host.partition = 0),
+        Action::Heal => {
+            for host in &mut cluster.hosts {
+                host.partition = 0;
+                host.loses_large_messages = false;
+                host.is_lagging = false;
+            }
+        }
+        Action::LoseLargeMessages => cluster.hosts[host].loses_large_messages = true,
+        Action::StoreNothing => cluster.hosts[host].is_lagging = true,
         Action::DegradeNetwork => {
             cluster.loss_probability = cluster.rng.random_range(0.0..0.4);
             cluster.delay_steps_max = cluster.rng.random_range(0..SECOND / 2);
@@ -132,9 +145,12 @@ fn reboot_successor(cluster: &mut Cluster) -> Result {
 }
 
 /// Starts a cluster, performs random actions under a write load, and then repairs it.
-fn simulate(cluster: &mut Cluster) -> Result {
+fn simulate(cluster: &mut Cluster, has_grey_failures: bool) -> Result {
     let host_count = cluster.rng.random_range(2..=HOSTS);
     let mut actions = BASE_ACTIONS.to_vec();
+    if has_grey_failures {
+        actions.extend(GREY_FAILURES);
+    }
     actions.extend(
         FAULT_ACTIONS
             .iter()
@@ -229,7 +245,11 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
 /// report of what happened.
 fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
     let mut cluster = Cluster::new(seed, disabled);
-    let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut cluster)));
+    // Grey failures often leave no healthy majority, which would mask the other faults.
+    let has_grey_failures = seed % 3 == 2;
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        simulate(&mut cluster, has_grey_failures)
+    }));
     let result = result.unwrap_or_else(|_| Err(Violation::Failed("panic".into())));
     let events = cluster
         .trace
@@ -243,50 +263,6 @@ fn seed_replays_exactly() {
     for seed in 0..5 {
         assert_eq!(run(seed, None), run(seed, None));
     }
-}
-
-fn violations_without(mechanism: Mechanism) -> impl Iterator<Item = Violation> {
-    (0..10 * SEEDS).filter_map(move |seed| run(seed, Some(mechanism)).0.err())
-}
-
-#[test]
-fn quorum_is_lost_without_learners() {
-    assert!(
-        violations_without(Mechanism::Learners)
-            .any(|violation| matches!(violation, Violation::NoProgress(_)))
-    );
-}
-
-#[test]
-fn majority_elects_no_leader_without_the_handshake() {
-    assert!(
-        violations_without(Mechanism::Handshake)
-            .any(|violation| matches!(violation, Violation::NoProgress(_)))
-    );
-}
-
-#[test]
-fn former_members_form_a_second_cluster_without_the_fence() {
-    assert!(
-        violations_without(Mechanism::Fence)
-            .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
-    );
-}
-
-#[test]
-fn former_members_form_a_second_cluster_if_the_fence_is_not_stored() {
-    assert!(
-        violations_without(Mechanism::StoredFence)
-            .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
-    );
-}
-
-#[test]
-fn flag_acts_twice_without_its_marker() {
-    assert!(
-        violations_without(Mechanism::FlagMarker)
-            .any(|violation| matches!(violation, Violation::FlagActedTwice(_)))
-    );
 }
 
 /// Acknowledges writes on a bare majority, rolls back one disk of that majority, and restarts all
@@ -332,21 +308,86 @@ mod counted {
 
     #[test]
     fn rolled_back_disk_loses_no_write_while_the_other_hosts_run() {
-        for seed in 0..short_or_full(SEEDS / 4, SEEDS) {
+        for seed in 0..seed_count(SEEDS / 4, SEEDS) {
             assert_eq!(roll_back_one_disk(seed, None), Ok(()), "seed {seed}");
         }
     }
 
     #[test]
     fn invariants_hold_under_random_faults() {
-        let seeds = match std::env::var("SWARM_SIM_SEED") {
-            Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
-            Err(_) => 0..short_or_full(SEEDS, SOAK_SEEDS),
+        let seeds: std::ops::Range<u64> = match std::env::var("SWARM_SIM_SEED") {
+            Ok(seeds) => match seeds.split_once("..") {
+                Some((start, end)) => start.parse().unwrap()..end.parse().unwrap(),
+                None => seeds.parse().map(|seed: u64| seed..seed + 1).unwrap(),
+            },
+            Err(_) => 0..seed_count(SEEDS, SOAK_SEEDS),
         };
         for seed in seeds {
             if let (Err(violation), report) = run(seed, None) {
                 panic!("{report}\n{violation}; replay with SWARM_SIM_SEED={seed}");
             }
         }
+    }
+}
+
+mod integration {
+    use super::*;
+
+    fn violations_without(mechanism: Mechanism) -> impl Iterator<Item = Violation> {
+        (0..10 * SEEDS).filter_map(move |seed| run(seed, Some(mechanism)).0.err())
+    }
+
+    #[test]
+    #[ignore = "searches many seeds: make test-integration"]
+    fn quorum_is_lost_without_learners() {
+        assert!(
+            violations_without(Mechanism::Learners)
+                .any(|violation| matches!(violation, Violation::NoProgress(_)))
+        );
+    }
+
+    #[test]
+    #[ignore = "searches many seeds: make test-integration"]
+    fn majority_elects_no_leader_without_the_handshake() {
+        assert!(
+            violations_without(Mechanism::Handshake)
+                .any(|violation| matches!(violation, Violation::NoProgress(_)))
+        );
+    }
+
+    #[test]
+    #[ignore = "searches many seeds: make test-integration"]
+    fn former_members_form_a_second_cluster_without_the_fence() {
+        assert!(
+            violations_without(Mechanism::Fence)
+                .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
+        );
+    }
+
+    #[test]
+    #[ignore = "searches many seeds: make test-integration"]
+    fn former_members_form_a_second_cluster_if_the_fence_is_not_stored() {
+        assert!(
+            violations_without(Mechanism::StoredFence)
+                .any(|violation| matches!(violation, Violation::ElectedBesideSuccessor(_)))
+        );
+    }
+
+    #[test]
+    #[ignore = "searches many seeds: make test-integration"]
+    fn healthy_majority_commits_nothing_unless_a_stuck_leader_resigns() {
+        assert!(
+            violations_without(Mechanism::Resignation)
+                .any(|violation| matches!(violation, Violation::NoProgress(_)))
+        );
+    }
+
+    #[test]
+    #[ignore = "searches many seeds: make test-integration"]
+    fn flag_acts_twice_without_its_marker() {
+        assert!(
+            violations_without(Mechanism::FlagMarker)
+                .any(|violation| matches!(violation, Violation::FlagActedTwice(_)))
+        );
     }
 }

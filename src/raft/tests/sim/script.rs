@@ -17,6 +17,7 @@
 //! | `change_address` HOST... | Restart at a new address |
 //! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
 //! | `lag`, `catch_up` HOST... | Stop, or resume, delivering entries and snapshots to the host |
+//! | `mark_diverged` HOST... | Tell the member that its state differs from a majority's |
 //! | `fill_log`, `fill_store` HOST... | Fill the disk of the raft log, or of the store |
 //! | `free` HOST... | Make space on a full disk |
 //! | `corrupt` HOST... | Corrupt an applied entry |
@@ -72,6 +73,7 @@ impl Script {
             "fill_log" => disk.lock().fault = Some(Fault::LogFull),
             "fill_store" => disk.lock().fault = Some(Fault::StoreFull),
             "free" => disk.lock().fault = None,
+            "mark_diverged" => cluster.mark_diverged(host),
             "corrupt" => cluster.corrupt(host),
             "save" => self.saved_disk = disk.lock().data.clone(),
             "roll_back" => cluster.roll_back(host, self.saved_disk.clone()),

@@ -7,7 +7,7 @@ use rand::Rng as _;
 use super::cluster::{Cluster, Result, SECOND};
 use super::disk::Crash;
 use crate::raft::Config;
-use crate::testutil::scale::short_or_full;
+use crate::testutil::scale::seed_count;
 
 const SEEDS: u64 = 20;
 /// The default tick of release 0.3.
@@ -21,7 +21,7 @@ fn default_tick() -> Duration {
 
 /// Runs `scenario` for each seed, on three managers whose ticks are out of phase. Host 0 leads.
 fn for_each_seed(tick: Duration, scenario: impl Fn(&mut Cluster) -> Result) {
-    for seed in 0..short_or_full(SEEDS / 4, SEEDS) {
+    for seed in 0..seed_count(SEEDS / 4, SEEDS) {
         println!("seed {seed}");
         let mut cluster = Cluster::new(seed, None);
         for host in 0..3 {

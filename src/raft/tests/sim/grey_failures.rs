@@ -1,0 +1,130 @@
+//! Members that answer heartbeats but do no work, with the default timing.
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, Mechanism, Result, SECOND, Violation};
+use super::disk::Crash;
+use crate::raft::Status;
+
+/// Starts `count` managers, of which host 0 leads.
+fn start(count: usize, disabled: Option<Mechanism>) -> Result<Cluster> {
+    let mut cluster = Cluster::new(0, disabled);
+    for host in 0..count {
+        cluster.hosts[host].tick = Some(Duration::from_secs(1));
+        cluster.start(host)?;
+        cluster.run(3 * SECOND)?;
+    }
+    Ok(cluster)
+}
+
+fn status(cluster: &Cluster, host: usize) -> Status {
+    cluster.handle(host).unwrap().status()
+}
+
+/// Writes once a second, and returns whether a write was acknowledged within `seconds`.
+fn commits_within(cluster: &mut Cluster, seconds: u64) -> Result<bool> {
+    for _ in 0..seconds {
+        let write = cluster
+            .leader_for(0, None)
+            .and_then(|leader| cluster.write(leader));
+        cluster.run(SECOND)?;
+        if write.is_some_and(|write| cluster.is_acked(write)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[test]
+fn voter_that_lacks_one_entry_is_reported_until_it_stores_it() -> Result {
+    let mut cluster = start(3, None)?;
+    let term = status(&cluster, 0).term;
+    cluster.hosts[2].is_lagging = true;
+    assert!(commits_within(&mut cluster, 1)?);
+    cluster.run(28 * SECOND)?;
+    assert!(status(&cluster, 0).health.stalled_voters.is_empty());
+
+    cluster.run(7 * SECOND)?;
+    let lagging = status(&cluster, 2).raft_id;
+    assert_eq!(status(&cluster, 0).health.stalled_voters, [lagging]);
+
+    cluster.hosts[2].is_lagging = false;
+    cluster.run(2 * SECOND)?;
+    assert!(status(&cluster, 0).health.stalled_voters.is_empty());
+    assert_eq!(status(&cluster, 0).term, term);
+    Ok(())
+}
+
+#[test]
+fn leader_that_loses_large_messages_is_replaced_and_reports_its_link() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.hosts[0].loses_large_messages = true;
+    assert!(!commits_within(&mut cluster, 14)?);
+    assert!(status(&cluster, 0).is_leader);
+    assert!(commits_within(&mut cluster, 4)?);
+
+    cluster.run(60 * SECOND)?;
+    assert!(status(&cluster, 0).health.lossy_link);
+
+    cluster.hosts[0].loses_large_messages = false;
+    cluster.run(6 * SECOND)?;
+    assert!(!status(&cluster, 0).health.lossy_link);
+    Ok(())
+}
+
+#[test]
+fn liveness_check_fails_if_that_leader_stays() -> Result {
+    let mut cluster = start(3, Some(Mechanism::Resignation))?;
+    cluster.hosts[0].loses_large_messages = true;
+    assert_eq!(
+        cluster.check_liveness(),
+        Err(Violation::NoProgress("m2".into()))
+    );
+    Ok(())
+}
+
+#[test]
+fn two_managers_with_bad_links_do_not_take_turns_as_leader() -> Result {
+    let mut cluster = start(5, None)?;
+    cluster.hosts[0].loses_large_messages = true;
+    cluster.hosts[1].loses_large_messages = true;
+    assert!(commits_within(&mut cluster, 36)?);
+    Ok(())
+}
+
+#[test]
+fn leader_of_two_does_not_resign() -> Result {
+    let mut cluster = start(2, None)?;
+    cluster.hosts[0].loses_large_messages = true;
+    assert!(!commits_within(&mut cluster, 60)?);
+    assert!(status(&cluster, 0).is_leader);
+    Ok(())
+}
+
+#[test]
+fn only_possible_leader_returns_and_resigns_less_often() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.crash(2, Crash::PowerLoss);
+    cluster.hosts[0].loses_large_messages = true;
+    cluster.write(0).unwrap();
+
+    // It leads for 15, 30 and 60 s, with pauses of 20 s.
+    let mut now = 0;
+    for (second, leads) in [
+        (14, true),
+        (17, false),
+        (38, true),
+        (63, true),
+        (70, false),
+        (90, true),
+        (140, true),
+    ] {
+        cluster.run((second - now) * SECOND)?;
+        now = second;
+        assert_eq!(status(&cluster, 0).leader.is_some(), leads, "{second} s");
+    }
+
+    cluster.hosts[0].loses_large_messages = false;
+    assert!(commits_within(&mut cluster, 3)?);
+    Ok(())
+}
