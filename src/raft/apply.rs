@@ -146,6 +146,7 @@ impl TaskChannel {
     fn pop(&self) -> Option<ApplyTask> {
         let tasks = &mut self.state.lock().tasks;
         let mut task = tasks.pop_front()?;
+
         if let ApplyTask::Entries(batch) = &mut task {
             let mut bytes = memory_bytes(batch);
             while batch.len() < BATCH_ENTRIES_MAX
@@ -156,6 +157,7 @@ impl TaskChannel {
                 batch.append(more);
                 tasks.pop_front();
             }
+
             if batch.len() > BATCH_ENTRIES_MAX {
                 tasks.push_front(ApplyTask::Entries(batch.split_off(BATCH_ENTRIES_MAX)));
             }
@@ -191,18 +193,16 @@ impl ApplyQueue {
             applied,
             applied_bytes: 0,
         };
-        (
-            queue,
-            Applier {
-                machine,
-                verify,
-                channel,
-                inbox,
-                applied,
-                task_to_retry: None,
-                abandoned: false,
-            },
-        )
+        let applier = Applier {
+            machine,
+            verify,
+            channel,
+            inbox,
+            applied,
+            task_to_retry: None,
+            abandoned: false,
+        };
+        (queue, applier)
     }
 
     /// Returns the last index sent to the applier.
@@ -257,6 +257,7 @@ impl ApplyQueue {
         if state.tasks.len() >= TASKS_MAX {
             return Err(Fatal::Internal("the apply queue overflowed".into()));
         }
+
         state.tasks.push_back(task);
         drop(state);
         self.channel.changed.notify_one();
@@ -309,11 +310,13 @@ impl<M: StateMachine> Applier<M> {
 
     /// Runs at most one task.
     pub(crate) fn step(&mut self) -> Result<ApplyStep, Fatal> {
+        // A stop must not wait for disk space. The next start applies the remaining entries.
         let is_retry = self.task_to_retry.is_some();
         self.abandoned |= is_retry && self.inbox.is_stopping();
         let Some(task) = self.task_to_retry.take().or_else(|| self.channel.pop()) else {
             return Ok(ApplyStep::Idle);
         };
+
         match self.run(&task) {
             Ok(()) => {}
             Err(DiskError::Broken(reason)) => {
@@ -335,11 +338,13 @@ impl<M: StateMachine> Applier<M> {
                 return Ok(ApplyStep::DiskFull);
             }
         }
+
         if is_retry && !self.abandoned {
             tracing::info!("store writes resumed");
             self.inbox
                 .report(|progress| progress.disk_full_error = None);
         }
+
         Ok(if matches!(task, ApplyTask::Stop) {
             ApplyStep::Stopped
         } else {
@@ -348,9 +353,12 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn run(&mut self, task: &ApplyTask) -> Result<(), DiskError> {
+        if self.abandoned && !matches!(task, ApplyTask::EndTerm(_)) {
+            return Ok(());
+        }
+
         match task {
             ApplyTask::EndTerm(error) => self.machine.end_term(error.clone()),
-            _ if self.abandoned => {}
             ApplyTask::BeginTerm(term) => {
                 self.machine.begin_term(*term);
                 self.inbox.report(|progress| progress.terms_started += 1);
@@ -474,12 +482,15 @@ impl StateMachine for StoreMachine {
         let Some(incoming) = &self.incoming else {
             return Ok(InstallOutcome::Unusable);
         };
+
+        // A retry after a full disk has already accepted the snapshot.
         if self.accepted != Some((index, term))
             && !incoming.accept(index, term).map_err(install_error)?
         {
             return Ok(InstallOutcome::Unusable);
         }
         self.accepted = Some((index, term));
+
         let membership = incoming.install(should_continue).map_err(install_error)?;
         self.accepted = None;
         Ok(membership.map_or(InstallOutcome::Unusable, InstallOutcome::Done))
@@ -558,6 +569,7 @@ pub(crate) fn replay_until<F: FileSystem>(
 ) -> Result<u64, ReplayError> {
     let first = store.applied() + 1;
     let mut members = Members::from(&store.membership());
+
     let mut batch = Vec::new();
     for (index, entry) in log.read_each(first..=end) {
         let entry = entry?;
@@ -567,5 +579,6 @@ pub(crate) fn replay_until<F: FileSystem>(
             store.apply(std::mem::take(&mut batch))?;
         }
     }
+
     Ok((end + 1).saturating_sub(first))
 }

@@ -51,6 +51,7 @@ pub(crate) fn message_from_wire(
 ) -> Result<eraftpb::Message, ConvertError> {
     let kind = message.r#type.unwrap_or_default();
     let msg_type = message_type(kind)?;
+
     let mut converted = eraftpb::Message::default();
     converted.set_msg_type(msg_type);
     converted.to = message.to.unwrap_or_default();
@@ -66,11 +67,13 @@ pub(crate) fn message_from_wire(
         converted.reject_hint = message.reject_hint();
     }
     converted.context = message.context.unwrap_or_default().into();
+
     if msg_type == eraftpb::MessageType::MsgAppend {
         check_consecutive(converted.index, &message.entries)?;
     }
     let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_from_wire).collect();
     converted.set_entries(entries?.into());
+
     match message.snapshot.filter(|snapshot| !is_empty(snapshot)) {
         Some(snapshot) => converted.set_snapshot(snapshot_from_wire(snapshot)?),
         None if msg_type == eraftpb::MessageType::MsgSnapshot => {
@@ -115,6 +118,7 @@ fn check_consecutive(prev_index: u64, entries: &[raftpb::Entry]) -> Result<(), C
 pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertError> {
     let index = entry.index.unwrap_or_default();
     let kind = entry.r#type.unwrap_or_default();
+
     let mut converted = eraftpb::Entry::default();
     match raftpb::EntryType::try_from(kind) {
         Ok(raftpb::EntryType::EntryNormal) => {}
@@ -127,6 +131,7 @@ pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertEr
             return Err(ConvertError::EntryType { index, kind });
         }
     }
+
     converted.term = entry.term.unwrap_or_default();
     converted.index = index;
     converted.data = entry.data.unwrap_or_default().into();
@@ -146,6 +151,7 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
     if !is_simple {
         return Err(ConvertError::JointConfiguration(index));
     }
+
     let mut converted = eraftpb::Snapshot {
         data: snapshot.data.unwrap_or_default().into(),
         ..Default::default()
@@ -163,9 +169,11 @@ pub(crate) fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::M
     if message.get_msg_type() == eraftpb::MessageType::MsgPropose {
         return None;
     }
+
     if carries_commit_term(message.get_msg_type()) {
         message.reject_hint = message.commit_term;
     }
+
     let snapshot = message.snapshot.take().filter(|s| !s.is_empty());
     let entries = message.take_entries().into_iter().map(entry_to_wire);
     Some(raftpb::Message {

@@ -312,9 +312,12 @@ impl Handle {
         if self.shared.leader_term().is_none() {
             return Err(ProposeError::LostLeadership);
         }
+
+        // A sole voter cannot be deposed, so it needs no round of heartbeats.
         if self.is_sole_voter() {
             return Ok(self.shared.commit.load(Ordering::Acquire));
         }
+
         let (reply, response) = oneshot::channel();
         if !self.shared.inbox.push_request(Request::ReadIndex { reply }) {
             return Err(ProposeError::Busy);
@@ -357,6 +360,7 @@ impl Handle {
             }
             self.verify().await?;
         }
+
         let member = RaftMember {
             raft_id,
             ..RaftMember::default()
@@ -393,6 +397,7 @@ impl Handle {
                 }
             }
         };
+
         let result = tokio::time::timeout(CHANGE_TIMEOUT, attempts).await;
         result.unwrap_or(Err(RaftError::NoClusterLeader))
     }
@@ -422,6 +427,7 @@ impl Handle {
             let (reply, response) = oneshot::channel();
             self.shared.inbox.push_request(Request::Transfer { reply });
             response.await.unwrap_or(Err(RaftError::NoRaftMember))?;
+
             let replaced = leadership.wait_for(|state| {
                 matches!(state, Leadership::Follower { leader: Some(id) } if *id != self.raft_id())
             });
@@ -482,10 +488,13 @@ impl Handle {
         if self.shared.leader_term().is_none() {
             return;
         }
+
         tracing::error!("raft thread stalled, probably in a disk write; stepping down");
         detector.mark_resigned();
         let mut status = self.shared.status.lock();
-        (status.is_leader, status.leader, status.wedged) = (false, None, true);
+        status.is_leader = false;
+        status.leader = None;
+        status.wedged = true;
         drop(status);
         self.shared.announce(Leadership::Follower { leader: None });
     }
@@ -497,10 +506,12 @@ impl Handle {
         if !detector.is_stalled() || self.is_sole_voter() {
             return;
         }
+
         if term > self.shared.status.lock().term {
             self.resign(&mut detector);
             let mut status = self.shared.status.lock();
-            (status.term, status.leader) = (term, Some(leader));
+            status.term = term;
+            status.leader = Some(leader);
             for member in &mut status.members {
                 member.leader = member.raft_id == leader;
                 member.reachable |= member.leader;
@@ -596,6 +607,8 @@ impl Proposer for Handle {
         if to > self.shared.commit.load(Ordering::Acquire) {
             return Err(HistoryError::OutOfBounds);
         }
+
+        // Read in parts, so that the raft thread can do other work in between.
         let mut requests = Vec::new();
         let mut bytes = 0;
         let mut last_read = from;
@@ -612,6 +625,7 @@ impl Proposer for Handle {
                      request a smaller range"
                 )));
             }
+
             last_read = part.through;
             requests.extend(part.requests);
         }

@@ -184,6 +184,7 @@ impl Inbox {
         if proposal.data.len() > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(proposal.data.len()));
         }
+
         let mut state = self.state.lock();
         if state.closed || state.stopping {
             return Err(ProposeError::Stopped);
@@ -198,6 +199,7 @@ impl Inbox {
         if state.proposals.len() >= PROPOSALS_MAX || bytes > PROPOSAL_BYTES_MAX {
             return Err(ProposeError::Busy);
         }
+
         state.proposal_bytes = bytes;
         state.proposals.push_back(proposal);
         self.wake_up(state);
@@ -335,6 +337,7 @@ impl State {
             ..InboxBatch::default()
         };
         self.has_new_report = false;
+
         if wake_on.messages {
             let count = self.messages.len().min(BATCH_MESSAGES_MAX);
             batch.messages = self.messages.drain(..count).collect();
@@ -355,6 +358,7 @@ impl State {
             bytes += proposal.data.len();
             count += 1;
         }
+
         self.proposal_bytes -= bytes;
         self.proposals.drain(..count).collect()
     }

@@ -292,6 +292,7 @@ impl<L: LogStore> LogView<L> {
                 "leader replaced uncommitted log entries"
             );
         }
+
         self.cache.append(entries);
         Ok(())
     }
@@ -353,14 +354,18 @@ impl<L: LogStore> LogView<L> {
         if low < self.log.first_index() {
             return Err(HistoryError::Compacted);
         }
+
         let entries = self
             .read(low, to + 1, HISTORY_PART_BYTES)
             .map_err(|error| match self.schedule_repair(low, error) {
                 Ok(()) => HistoryError::Compacted,
                 Err(error) => HistoryError::Log(error.to_string()),
             })?;
-        let missing = || HistoryError::Log(format!("entry {low} is missing"));
-        let through = entries.last().ok_or_else(missing)?.index;
+        let Some(last) = entries.last() else {
+            return Err(HistoryError::Log(format!("entry {low} is missing")));
+        };
+        let through = last.index;
+
         let requests = entries
             .into_iter()
             .filter(|entry| entry.entry_type == EntryType::EntryNormal && !entry.data.is_empty())
@@ -423,11 +428,13 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         if low < self.log.first_index() {
             return Err(Error::Store(StorageError::Compacted));
         }
+
         // raft-rs sets `can_async` only when it reads entries to send to a peer, so this withholds
         // the entries that it reads to apply.
         if self.withhold_committed && !context.can_async() {
             return Ok(Vec::new());
         }
+
         let bytes_max = max_size.into().unwrap_or(u64::MAX);
         self.read(low, high, bytes_max)
             .map_err(|error| match self.schedule_repair(low, error) {
@@ -442,12 +449,14 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         if let Some(term) = self.cache.term(index) {
             return Ok(term);
         }
+
         if index + 1 < self.log.first_index() {
             return Err(Error::Store(StorageError::Compacted));
         }
         if index > self.log.last_index() {
             return Err(Error::Store(StorageError::Unavailable));
         }
+
         self.log
             .term(index)
             .map_err(|error| match self.schedule_repair(index, error) {
@@ -472,9 +481,11 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         if index == 0 {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
+
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (index, raft::Storage::term(self, index)?);
+        metadata.index = index;
+        metadata.term = raft::Storage::term(self, index)?;
         metadata.set_conf_state(self.conf_state.clone());
         Ok(snapshot)
     }
@@ -508,6 +519,7 @@ impl Cache {
         let Some(from) = self.position(low) else {
             return Vec::new();
         };
+
         let mut bytes = 0u64;
         let entries = self.entries.iter().skip(from);
         let fitting = entries.take_while(|entry| {
@@ -522,6 +534,8 @@ impl Cache {
         let Some(first) = entries.first() else {
             return;
         };
+
+        // The new entries replace any conflicting suffix.
         while self
             .entries
             .back()
@@ -529,6 +543,8 @@ impl Cache {
         {
             self.drop_back();
         }
+
+        // The cache must stay contiguous.
         if self
             .entries
             .back()
@@ -537,6 +553,7 @@ impl Cache {
             self.entries.clear();
             self.bytes = 0;
         }
+
         for entry in entries {
             self.bytes += entry_memory_bytes(entry);
             self.entries.push_back(entry.clone());

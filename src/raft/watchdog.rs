@@ -82,9 +82,11 @@ impl ApplyWatchdog {
         now: Instant,
     ) -> bool {
         if applied != self.applied || applied >= dispatched {
-            (self.applied, self.last_progress) = (applied, now);
+            self.applied = applied;
+            self.last_progress = now;
         }
         self.wedged = now.duration_since(self.last_progress) >= self.threshold;
+
         let is_due = self.wedged && can_transfer && now >= self.next_transfer;
         if is_due {
             self.next_transfer = now + TRANSFER_BACKOFF;

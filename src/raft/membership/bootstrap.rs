@@ -43,6 +43,7 @@ pub fn bootstrap(
         addr: addr.to_owned(),
         status: None,
     };
+
     let (hard_state, entries) = initial_log(&[member]);
     let identity = Identity::new(raft_id, node_id, cluster_id, addr);
     log.claim(identity, &hard_state, &entries)?;

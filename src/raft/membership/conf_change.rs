@@ -103,6 +103,8 @@ impl ConfChanges {
             change.fail(error.into());
             return false;
         }
+
+        // The removal of a voter waits until the remaining voters have shown that they can commit.
         let removes_voter = change.kind == ChangeKind::Remove && members.is_voter(raft_id);
         if removes_voter && !force {
             let stage = Stage::Probing {
@@ -113,6 +115,7 @@ impl ConfChanges {
             self.current = Some((change, stage));
             return true;
         }
+
         if removes_voter {
             tracing::warn!(
                 raft_id = format!("{raft_id:x}"),
@@ -170,6 +173,7 @@ impl ConfChanges {
                     }
                     voter
                 });
+
                 if let Err(shortage) = check_removal(voters, raft_id) {
                     if now >= *deadline {
                         tracing::warn!(
@@ -184,6 +188,7 @@ impl ConfChanges {
                 }
             }
         }
+
         *stage = Stage::Proposed;
         self.last_id += 1;
         let change = convert::conf_change(self.last_id, change.kind, &change.member);

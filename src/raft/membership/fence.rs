@@ -120,6 +120,8 @@ impl Fence {
             may_succeed(peer, &self.epoch) && !record.served_beside.contains(&peer.epoch.id)
         });
         let successor = successors.min_by_key(|peer| peer.leader.is_none());
+
+        // A side that has a leader keeps serving, and the successors that it meets never fence it.
         if has_leader {
             self.election_rounds = ELECTION_ROUNDS;
             record.state = State::Lifted;
@@ -132,6 +134,8 @@ impl Fence {
             served_beside.drain(..served_beside.len().saturating_sub(SERVED_BESIDE_MAX));
             return;
         }
+
+        // Leave time for an ordinary election before the fence prevents it.
         self.election_rounds = self.election_rounds.saturating_sub(1);
         if self.election_rounds == 0
             && let Some(peer) = successor
@@ -144,7 +148,7 @@ impl Fence {
         }
     }
 
-    /// Returns whether the member has no leader, and is not merely between two.
+    /// Returns whether the member has had no leader for longer than an election takes.
     pub(crate) fn is_leaderless(&self) -> bool {
         self.election_rounds == 0
     }
@@ -183,6 +187,7 @@ impl Side<'_> {
                 (side.epoch.succeeds(rival.epoch.id), KeepReason::Recovered),
             ]
         };
+
         let pairs = merits(self, other).into_iter().zip(merits(other, self));
         pairs
             .map(|((own, reason), (theirs, _))| (own.cmp(&theirs), reason))

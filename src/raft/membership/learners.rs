@@ -73,11 +73,17 @@ impl Learners {
 
     /// Records a message of the current term. Returns whether to promote its sender.
     pub(crate) fn observe(&mut self, message: &Message, now: Instant) -> bool {
-        let is_report = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-        let Some(learner) = self.learners.get_mut(&message.from).filter(|_| is_report) else {
+        if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
+            return false;
+        }
+        let Some(learner) = self.learners.get_mut(&message.from) else {
             return false;
         };
-        let (applied, out_of_space) = (message.index, message.reject);
+
+        // These are the fields that `attach_report` sets.
+        let applied = message.index;
+        let out_of_space = message.reject;
+
         if applied > learner.progress.applied {
             learner.progress = CatchUp {
                 applied,
@@ -85,12 +91,14 @@ impl Learners {
             };
             learner.last_progress_at = now;
         }
+
         learner.progress.out_of_space = out_of_space;
         if out_of_space {
             // Do not count this as a stall: once removed, the learner would only join again and
             // repeat the transfer.
             learner.last_progress_at = now;
         }
+
         applied >= learner.target && !out_of_space
     }
 
@@ -120,6 +128,7 @@ impl Learners {
         now: Instant,
     ) -> Option<u64> {
         self.learners.retain(|id, _| members.is_learner(*id));
+
         let mut stalled = None;
         for raft_id in members.learners() {
             let learner = self.learners.entry(raft_id).or_insert(Learner {
@@ -128,9 +137,12 @@ impl Learners {
                 target: committed,
                 target_set_at: now,
             });
+
             if now - learner.target_set_at >= self.lag_max {
-                (learner.target, learner.target_set_at) = (committed, now);
+                learner.target = committed;
+                learner.target_set_at = now;
             }
+
             let mut timeout = self.stall_timeout;
             if learner.progress.installing && is_connected(raft_id) {
                 timeout *= INSTALL_TIMEOUT_FACTOR;

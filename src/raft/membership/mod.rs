@@ -124,9 +124,12 @@ impl Members {
 
     /// Checks whether a change may be proposed.
     pub fn validate(&self, kind: ChangeKind, raft_id: u64) -> Result<(), RaftError> {
+        if self.is_removed(raft_id) {
+            return Err(RaftError::IdRemoved);
+        }
+
         let exists = self.members.contains_key(&raft_id);
         match kind {
-            _ if self.is_removed(raft_id) => Err(RaftError::IdRemoved),
             ChangeKind::AddLearner if exists => Err(RaftError::IdExists),
             ChangeKind::Add if self.is_voter(raft_id) => Err(RaftError::IdExists),
             ChangeKind::Update | ChangeKind::Remove if !exists => Err(RaftError::IdNotFound),
@@ -155,11 +158,13 @@ impl Members {
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
             return false;
         }
+
         if kind == ChangeKind::Remove {
             self.removed.insert(raft_id);
             self.learners.remove(&raft_id);
             return self.members.remove(&raft_id).is_some();
         }
+
         let Ok(member) = RaftMember::decode(change.context()) else {
             return false;
         };
@@ -168,6 +173,7 @@ impl Members {
             status: None,
             ..member
         };
+
         let is_reconfigured = match (self.members.get(&raft_id), kind) {
             (None, ChangeKind::Add) => true,
             (None, ChangeKind::AddLearner) => self.learners.insert(raft_id),
@@ -199,7 +205,7 @@ pub struct QuorumStatus {
 impl QuorumStatus {
     /// Counts voters, given whether each is reachable.
     pub fn of(voters: impl IntoIterator<Item = bool>) -> QuorumStatus {
-        let voters = Vec::from_iter(voters);
+        let voters: Vec<bool> = voters.into_iter().collect();
         QuorumStatus {
             voters: voters.len(),
             reachable: voters.iter().filter(|reachable| **reachable).count(),
@@ -236,11 +242,10 @@ impl From<&StatusResponse> for QuorumStatus {
 
 impl fmt::Display for QuorumStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (reachable, voters) = (self.reachable, self.voters);
         write!(
             f,
-            "{reachable} of {voters} reachable, {} needed",
-            self.needed
+            "{} of {} reachable, {} needed",
+            self.reachable, self.voters, self.needed
         )
     }
 }
@@ -250,7 +255,7 @@ impl fmt::Display for QuorumStatus {
 pub(crate) struct Voter {
     pub raft_id: u64,
     pub reachable: bool,
-    /// Whether it reports a storage fault: a full disk, or corrupt or rolled-back data.
+    /// Whether the voter reports a full disk, or corrupt, diverged or rolled-back data.
     pub faulty: bool,
 }
 
@@ -286,8 +291,8 @@ impl fmt::Display for QuorumShortage {
 /// Checks that a reachable quorum remains without `raft_id`.
 ///
 /// A removed voter gives up its data, which may be the last intact copy. Faulty voters therefore do
-/// not count. The exception lets a voter that is itself down or faulty be replaced, provided that a
-/// healthy one remains.
+/// not count, with one exception: a voter that is itself down or faulty can be replaced as long as
+/// a healthy voter remains.
 pub(crate) fn check_removal(
     voters: impl IntoIterator<Item = Voter>,
     raft_id: u64,
@@ -295,11 +300,13 @@ pub(crate) fn check_removal(
     let (removed, remaining): (Vec<_>, Vec<_>) = voters
         .into_iter()
         .partition(|voter| voter.raft_id == raft_id);
+
     let is_healthy = |voter: &Voter| voter.reachable && !voter.faulty;
     let counts_faulty = !removed.iter().any(is_healthy) && remaining.iter().any(is_healthy);
     let reachable = remaining.iter().filter(|voter| voter.reachable);
     let (faulty, counted): (Vec<&Voter>, Vec<_>) =
         reachable.partition(|voter| voter.faulty && !counts_faulty);
+
     let needed = quorum(remaining.len());
     if counted.len() >= needed {
         return Ok(());

@@ -60,15 +60,19 @@ impl ForcePlan {
         applied: u64,
     ) -> Result<ForcePlan, ForceError> {
         let committed = log.hard_state().commit.max(applied);
-        let identity = log
-            .identity()
-            .filter(|_| committed > 0)
-            .ok_or(ForceError::NoData)?;
+        let identity = log.identity().ok_or(ForceError::NoData)?;
+        if committed == 0 {
+            return Err(ForceError::NoData);
+        }
         let last = log.last_index().max(committed);
+
+        // A joiner receives the group's log from the start. Until that log mentions the joiner, it
+        // lacks writes that were acknowledged before the join.
         let members = members_at_end(log, membership, applied)?;
         let is_complete = members.member(identity.raft_id).is_some()
             || members.is_removed(identity.raft_id)
             || log.marker(RESTORED_MARKER)?.is_some();
+
         Ok(ForcePlan {
             identity: identity.clone(),
             last: LogPosition {
@@ -85,13 +89,20 @@ impl ForcePlan {
     /// Fails if the member stopped while it replayed its group's log. That prefix is a valid state,
     /// but may be arbitrarily old. [`ForcePlan::execute`] makes this check too.
     pub(crate) fn check_complete(&self) -> Result<(), ForceError> {
-        self.is_complete.then_some(()).ok_or(ForceError::Incomplete)
+        if self.is_complete {
+            Ok(())
+        } else {
+            Err(ForceError::Incomplete)
+        }
     }
 
     /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch has no
     /// predecessors, so it does not fence the members of the original group.
     pub fn execute(&self, log: &mut RaftLog, addr: &str, detached: bool) -> Result<(), ForceError> {
         self.check_complete()?;
+
+        // The new raft ID also ends the restrictions that are bound to the old one, such as a
+        // fence.
         let old = &self.identity;
         let identity = Identity::new(new_raft_id(), &old.node_id, &old.cluster_id, addr);
         let own = RaftMember {
@@ -100,10 +111,13 @@ impl ForcePlan {
             addr: addr.to_owned(),
             status: None,
         };
+
         let mut epoch = log.epoch()?.fork(new_epoch_id(), &self.members);
         if detached {
             epoch.predecessors.clear();
         }
+
+        // No quorum is left to commit the change of members, so write it as already committed.
         let mut hard_state = log.hard_state();
         let entries = fork_entries(&own, &self.members, self.last.index, hard_state.term);
         hard_state.commit = self.last.index + entries.len() as u64;
@@ -117,6 +131,7 @@ pub fn is_incomplete(dir: &Inspection) -> bool {
     let (Ok(log), Some((applied, membership))) = (dir.log(), dir.applied_membership()) else {
         return false;
     };
+
     let result = ForcePlan::new(log, &membership, applied).and_then(|plan| plan.check_complete());
     matches!(result, Err(ForceError::NoData | ForceError::Incomplete))
 }
@@ -131,14 +146,14 @@ pub(crate) fn fork_entries(
 ) -> Vec<Entry> {
     let removals = old.iter().map(|member| (ChangeKind::Remove, member));
     let changes = std::iter::once((ChangeKind::Add, own)).chain(removals);
-    let entries = changes
+    changes
         .zip(after + 1..)
         .map(|((kind, member), index)| Entry {
             term,
             index,
             ..convert::conf_change_entry(&convert::conf_change(0, kind, member))
-        });
-    entries.collect()
+        })
+        .collect()
 }
 
 /// Returns the configuration at the end of the log, given the `membership` at index `applied`.

@@ -250,7 +250,9 @@ impl StartError {
 /// Chooses the start mode.
 pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     let Responses { peers, opaque, .. } = facts.responses;
-    // A member obeys only its own epoch, but a recovery must not revive a node that any has removed.
+
+    // An ordinary start believes only reports from its own epoch. A recovery believes all, because
+    // it must not revive a node that any epoch has removed.
     let own_epoch = match (facts.data, facts.request) {
         (RaftData::Intact(log), None) => Some(log.epoch),
         _ => None,
@@ -258,6 +260,7 @@ pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     if let Some(peer) = find_node_removal(own_epoch, peers) {
         return Err(StartError::NodeRemoved(peer.addr.clone()));
     }
+
     match (facts.data, facts.request) {
         (RaftData::Corrupt, _) => Err(StartError::Corrupt {
             has_peers: !peers.is_empty() || !opaque.is_empty(),
@@ -271,8 +274,8 @@ pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
 
 /// Returns a peer that reports this node's removal from the cluster, in `epoch` if one is given.
 ///
-/// Reports are ignored if a peer names a leader, which only a peer that accepts this node does: a
-/// removal can be undone, and the reporting peer may lag.
+/// Reports are ignored if a peer names a leader, because that peer still accepts this node. The
+/// removal may have been undone, and the peer that reports it may be stale.
 pub(crate) fn find_node_removal(epoch: Option<u64>, peers: &[PeerReport]) -> Option<&PeerReport> {
     let mut peers = peers
         .iter()
@@ -290,6 +293,8 @@ fn join(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     if facts.can_bootstrap {
         return Ok(StartMode::Bootstrap);
     }
+
+    // During a split brain, the operator must choose the side to join.
     let peers = facts.responses.peers.iter();
     let mut serving = peers.filter(|peer| peer.leader.is_some());
     if let Some(one) = serving.next()
@@ -312,6 +317,7 @@ fn resume(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError>
     if let Some(peer) = peers.iter().find(|peer| peer.raft_id == log.raft_id) {
         return Err(StartError::Duplicate(peer.addr.clone()));
     }
+
     // The group grew after this data was written. A sole member would become a second leader.
     let has_outgrown = |peer: &&PeerReport| {
         peer.epoch.id == log.epoch && peer.has_leader(log) && peer.has_later_log(log)
@@ -336,11 +342,14 @@ fn force(
     let Responses { peers, rivals, .. } = facts.responses;
     let is_early = |timeouts: u32| facts.waited < facts.election_timeout * timeouts;
 
+    // A rival that is still opening its data cannot be compared yet.
     if rivals.iter().any(|rival| rival.raft_id == 0) {
         return Ok(StartMode::Wait);
     }
+
     // Each rival announces itself before it probes, so at least one of any two sees the other. The
-    // earlier log yields. The later one waits for that, because its rival may have seen no other.
+    // manager with the older log gives up. The other waits until it has, because that rival may
+    // have seen no competitor and proceeded.
     let rank = |last: LogPosition, raft_id| (last.term, last.index, raft_id);
     if let Some(rival) = rivals.iter().max_by_key(|r| rank(r.last, r.raft_id)) {
         let outranks = rank(log.last, log.raft_id) > rank(rival.last, rival.raft_id);
@@ -353,16 +362,23 @@ fn force(
     let mut own_epoch = peers.iter().filter(|peer| peer.epoch.id == log.epoch);
     let running_members = own_epoch.clone().count();
     let has_majority = running_members >= quorum(log.other_members + 1);
+
+    // Give the peers time to start, or to notice that their leader is gone.
     let is_alone = log.other_members == 0 && peers.is_empty();
     if !is_alone && facts.waited < SETTLE_TIME.min(facts.election_timeout * 2) {
         return Ok(StartMode::Wait);
     }
+
+    // Refuse if the cluster is alive or can still return, or if a peer would keep more writes.
     let other_side = || peers.iter().find(|peer| peer.has_leader(log));
     let obstacle = if let Some(peer) = own_epoch.clone().find(|peer| peer.has_leader(log)) {
-        match request {
-            _ if log.restored => StartError::LeftBehind(peer.addr.clone()),
-            RecoveryRequest::Flag => return resume(log, peers),
-            RecoveryRequest::Command => StartError::ClusterAlive(peer.addr.clone()),
+        if log.restored {
+            StartError::LeftBehind(peer.addr.clone())
+        } else {
+            match request {
+                RecoveryRequest::Flag => return resume(log, peers),
+                RecoveryRequest::Command => StartError::ClusterAlive(peer.addr.clone()),
+            }
         }
     } else if let Some(peer) = find_successor(log.epoch, peers).or_else(other_side) {
         StartError::LeftBehind(peer.addr.clone())
@@ -375,6 +391,8 @@ fn force(
     } else {
         return Ok(StartMode::Force { detached: false });
     };
+
+    // A backup at a new address may run beside its live cluster, as in a restore drill.
     if log.restored && log.new_address {
         return Ok(StartMode::Force { detached: true });
     }

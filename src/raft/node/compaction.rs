@@ -119,7 +119,9 @@ impl Compactor {
     /// Restarts the compaction interval after a snapshot at `index` replaced the log.
     pub(crate) fn on_log_reset(&mut self, index: u64, retention: Retention) {
         self.started_at_index = index.saturating_add(retention.slow_follower_entries);
-        (self.requested, self.syncing, self.repair) = (None, None, None);
+        self.requested = None;
+        self.syncing = None;
+        self.repair = None;
     }
 
     pub(crate) fn awaits_applier(&self) -> bool {
@@ -134,7 +136,8 @@ impl Compactor {
     /// Describes a repair that has failed so far.
     pub(crate) fn repair_error(&self) -> Option<String> {
         let repair = self.repair.as_ref()?;
-        let (reason, error) = (&repair.reason, repair.last_error.as_ref()?);
+        let reason = &repair.reason;
+        let error = repair.last_error.as_ref()?;
         Some(format!("cannot repair the raft log ({reason}): {error}"))
     }
 
@@ -156,9 +159,14 @@ impl Compactor {
         log: &mut LogView<L>,
         now: Instant,
     ) -> Result<Option<ApplyTask>, DiskError> {
-        let Some(repair) = self.repair.as_mut().filter(|_| now >= self.next_repair) else {
+        if now < self.next_repair {
+            return Ok(None);
+        }
+        let Some(repair) = &mut self.repair else {
             return Ok(None);
         };
+
+        // The state machine must be intact before the log's copy of its writes is dropped.
         let Some(verification) = &repair.verification else {
             let (reply, verification) = crossbeam_channel::bounded(1);
             repair.verification = Some(verification);
@@ -169,6 +177,7 @@ impl Compactor {
         };
         repair.verification = None;
         self.next_repair = now + REPAIR_BACKOFF;
+
         match result {
             Ok(applied) => {
                 self.last_repair = self.repair.take().map(|repair| repair.reason);
@@ -194,7 +203,7 @@ impl Compactor {
         }
     }
 
-    /// Runs the periodic work. Call it once per tick.
+    /// Runs the periodic work. Call it once per poll.
     pub(crate) fn tick<L: LogStore>(
         &mut self,
         log: &mut LogView<L>,
@@ -211,6 +220,7 @@ impl Compactor {
                 tracing::warn!(%error, "cannot update the raft log watermark");
             }
         }
+
         if now >= self.next_purge {
             // Compact already above 3/8 of the limit. An idle member has no new entries to trigger
             // a compaction, so it would otherwise keep up to `log_bytes_max` of obsolete entries.
@@ -225,11 +235,13 @@ impl Compactor {
     /// Starts a compaction if one is due. On true, the caller must have the applier sync.
     /// `is_corrupt` tells whether the state machine is known to be corrupt.
     pub(crate) fn start(&mut self, progress: &ApplyProgress, is_corrupt: bool) -> bool {
+        // Beside a corrupt state machine, the log may hold the last intact copy of a write.
         let is_held = is_corrupt || self.repair.is_some();
         let is_oversized = self.log_bytes > self.log_bytes_max;
         if self.syncing.is_some() || (is_held && !is_oversized) {
             return false;
         }
+
         let new_entries = progress.applied.saturating_sub(self.started_at_index);
         let interval = progress.retention.interval;
         let is_due = interval != 0 && new_entries >= interval;
@@ -238,6 +250,7 @@ impl Compactor {
         } else {
             is_due.then_some(Cause::Interval)
         };
+
         self.syncing = self.requested.take().or(scheduled);
         if self.syncing.is_some() {
             self.started_at_index = progress.applied;
@@ -253,8 +266,10 @@ impl Compactor {
         limits: PeerLimits,
         now: Instant,
     ) -> Result<(), DiskError> {
-        self.take_target(progress, limits)
-            .map_or(Ok(()), |index| self.drop_through(log, index, now))
+        match self.take_target(progress, limits) {
+            Some(index) => self.drop_through(log, index, now),
+            None => Ok(()),
+        }
     }
 
     fn drop_through<L: LogStore>(
@@ -273,10 +288,11 @@ impl Compactor {
 
     /// Returns the last index to drop, if the applier has synced.
     fn take_target(&mut self, progress: &ApplyProgress, limits: PeerLimits) -> Option<u64> {
-        let keep = match self
-            .syncing
-            .take_if(|_| progress.synced >= self.started_at_index)?
-        {
+        if progress.synced < self.started_at_index {
+            return None;
+        }
+
+        let keep = match self.syncing.take()? {
             Cause::UnwantedEntry => return Some(progress.synced),
             Cause::Size => progress
                 .retention
@@ -284,6 +300,8 @@ impl Compactor {
                 .min(OVERSIZED_RETENTION.slow_follower_entries),
             Cause::Interval => progress.retention.slow_follower_entries,
         };
+
+        // Keep the entries that peers still need, unless the log has grown too large for that.
         let mut target = progress.synced.checked_sub(keep)?;
         if self.log_bytes <= self.log_bytes_max {
             target = target.min(limits.followers);

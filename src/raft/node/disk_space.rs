@@ -78,6 +78,7 @@ impl DiskSpace {
         if self.reserve_bytes == 0 || now < self.next_poll {
             return false;
         }
+
         self.next_poll = now + POLL_INTERVAL;
         match state_dir::free_bytes(&self.dir) {
             Ok(free) => self.observe_free_bytes(free),
@@ -96,6 +97,7 @@ impl DiskSpace {
         }
         self.had_room = has_room;
 
+        // Writes resume only well above the reserve, so that the restriction does not flap.
         let stop_below = self.reserve_bytes;
         let resume_at = stop_below.saturating_add(stop_below / 4);
         let required = if self.below_reserve.is_none() {
@@ -107,6 +109,7 @@ impl DiskSpace {
             free_mib: free >> 20,
             resume_mib: resume_at >> 20,
         });
+
         match (&shortage, &self.below_reserve) {
             (Some(_), None) => {
                 tracing::error!(free, dir = ?self.dir, "low disk space; rejecting new objects")
@@ -122,6 +125,7 @@ impl DiskSpace {
         if full.is_some() == self.log_full.is_some() {
             return None;
         }
+
         self.log_full.clone_from(&full);
         let Some(reason) = full else {
             tracing::info!("raft log writes resumed");
@@ -138,11 +142,13 @@ impl DiskSpace {
         if !failed_since_last_call && self.store_full == progress.disk_full_error {
             return None;
         }
+
         self.store_full_count = progress.disk_full_count;
         self.store_full.clone_from(&progress.disk_full_error);
         if !failed_since_last_call {
             return Some(Event::Resumed);
         }
+
         let reason = progress
             .disk_full_error
             .as_deref()

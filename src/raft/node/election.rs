@@ -168,6 +168,7 @@ impl ElectionTimer {
                 self.campaign_at = Some(now);
             }
         }
+
         let previous_term = std::mem::replace(&mut self.term, raft.term);
         if raft.leader_id != raft::INVALID_ID {
             self.last_leader = raft.leader_id;
@@ -175,12 +176,14 @@ impl ElectionTimer {
             self.campaign_at = None;
             return false;
         }
+
         if raft.term != previous_term {
             // An election has begun, and another campaign would void it. Votes are synced to disk,
             // so if it fails, the reason may be a slow disk: allow more time for the next.
             self.campaign_after(self.election_time * 2u32.pow(self.elections), now);
             self.elections = DOUBLINGS_MAX.min(self.elections + 1);
         }
+
         let first_campaign = now + self.first_delay(raft.id, members);
         if now < *self.campaign_at.get_or_insert(first_campaign) {
             return false;
@@ -216,7 +219,7 @@ fn advance_one_tick<S: Storage>(raw: &mut RawNode<S>) {
 }
 
 /// Makes a leader send a heartbeat between two ticks to the members that cannot wait for the next.
-/// A member with a shorter tick, such as one of release 0.3, would time out. A learner reports its
+/// A member with a shorter tick, which each manager can set, would time out. A learner reports its
 /// progress in the response, and is promoted sooner.
 fn send_extra_heartbeats<S: Storage>(
     raw: &mut RawNode<S>,
@@ -228,6 +231,8 @@ fn send_extra_heartbeats<S: Storage>(
         let peer = outbox.capabilities(raft_id);
         peer.is_some_and(|peer| u128::from(peer.raft_tick_ms) < tick.as_millis())
     };
+
+    // raft-rs can only ping all members, so drop the heartbeats that are not needed.
     let queued = raw.raft.msgs.len();
     raw.ping();
     let mut heartbeats = raw.raft.msgs.split_off(queued);
@@ -267,8 +272,10 @@ pub(super) fn observe_campaign<S: Storage>(raft: &mut Raft<S>, message: &Message
     if message.get_msg_type() != MessageType::MsgRequestPreVote || message.term <= term {
         return;
     }
+
     // A leader that asks for votes has stepped down, or its host has rebooted.
     give_up_leader(raft, message.from, "it is campaigning");
+
     // On a slow link, two pre-votes often cross. Both would be granted and split the vote, so of two
     // members with the same log, the one with the higher raft ID withdraws.
     let log = &raft.raft_log;

@@ -55,6 +55,7 @@ impl FirstElection {
             }
             _ => return true,
         };
+
         let may_have_later_log = |voter| {
             // Ignore an unreachable voter, unless the first attempt to reach it is still pending.
             if outbox.is_reachable(voter) == Some(false) {
@@ -69,6 +70,7 @@ impl FirstElection {
         if !others.any(may_have_later_log) {
             return true;
         }
+
         let timeout = self.election_timeout * ELECTION_TIMEOUTS_MAX;
         now >= *self.deadline.get_or_insert(now + timeout)
     }

@@ -101,7 +101,8 @@ impl LeaderState {
         if let Some(term) = leader_term {
             self.phase = Phase::Elected { term, last_index };
             if term != self.elected_term {
-                (self.elected_term, self.term_start) = (term, last_index);
+                self.elected_term = term;
+                self.term_start = last_index;
             }
         }
         effect

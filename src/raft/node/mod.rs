@@ -155,14 +155,20 @@ impl<L: LogStore> Node<L> {
     ) -> Result<(Node<L>, Applier<M>), Fatal> {
         let members = Members::from(&applied.membership);
         outbox.set_members(&members);
+
         let progress = ApplyProgress {
             applied: applied.index,
             retention: applied.retention,
             ..ApplyProgress::default()
         };
         let shared = Arc::new(Shared::new(config, progress, members.clone()));
-        let (verify, inbox) = (config.verify.clone(), shared.inbox.clone());
-        let (apply, applier) = ApplyQueue::new(machine, verify, inbox, applied.index);
+        let (apply, applier) = ApplyQueue::new(
+            machine,
+            config.verify.clone(),
+            shared.inbox.clone(),
+            applied.index,
+        );
+
         let truncated = log.log().first_index() - 1;
         let mut node = Node {
             outbox,
@@ -194,6 +200,7 @@ impl<L: LogStore> Node<L> {
             members,
             raw: RawNode::new(&config.to_raft_rs(applied.index), log, &logging::logger())?,
         };
+
         node.limit_inflight();
         node.disk_space.poll(now);
         node.publish_indexes();
@@ -216,6 +223,7 @@ impl<L: LogStore> Node<L> {
                 progress: true,
             };
         }
+
         WakeOn {
             messages: true,
             proposals: self.apply.has_capacity()
@@ -245,6 +253,7 @@ impl<L: LogStore> Node<L> {
     /// Runs one iteration on a batch that was taken according to [`Node::wake_on`].
     pub(crate) fn step(&mut self, batch: InboxBatch, now: Instant) -> Result<Step, Fatal> {
         self.shared.stall_detector.lock().begin_iteration();
+
         if batch.progress.needs_reopen {
             self.shut_down()?;
             return Err(Fatal::RestartRequired);
@@ -252,6 +261,9 @@ impl<L: LogStore> Node<L> {
         if batch.stop {
             self.drain_deadline.get_or_insert(now + DRAIN_TIMEOUT);
         }
+
+        // raft-rs must not be stepped while a `Ready` waits for the disk, so only serve requests
+        // and retry the write then.
         if let Some(pending) = self.pending.take() {
             self.observe_store_space(&batch.progress)?;
             self.handle_requests(batch.requests, now);
@@ -260,18 +272,24 @@ impl<L: LogStore> Node<L> {
         } else {
             self.iterate(batch, now)?;
         }
+
         self.stop_if_due(now)
     }
 
+    /// Passes a batch to raft-rs, persists the result, and then runs the work that is due.
     fn iterate(&mut self, batch: InboxBatch, now: Instant) -> Result<(), Fatal> {
         self.is_idle = false;
         let has_requests = !batch.requests.is_empty();
+
         let resigned = self.shared.stall_detector.lock().take_resigned();
         if resigned && self.is_leader() {
             // This thread stalled, so its handle told the services that leadership has ended.
             // Step down to match.
             self.step_down();
         }
+
+        // Step the messages before the timers. After a pause of this process, the leader's queued
+        // heartbeats must arrive before this member concludes that the leader is silent.
         self.observe_applier(&batch.progress, now)?;
         for message in batch.messages {
             self.step_message(message, now);
@@ -280,12 +298,15 @@ impl<L: LogStore> Node<L> {
             // A member whose log contradicts the group's must not lead.
             self.step_down();
         }
+
         let since_last_poll =
             self.timer
                 .poll_if_due(&mut self.raw, &self.members, &*self.outbox, now);
         if let Some(elapsed) = since_last_poll {
             self.poll_replication(elapsed, now);
         }
+
+        // Queue everything that adds to the log, so that a single fsync covers it.
         let polled = since_last_poll.is_some();
         if (polled || !batch.proposals.is_empty()) && self.disk_space.poll(now) {
             self.publish_disk_space();
@@ -293,9 +314,13 @@ impl<L: LogStore> Node<L> {
         self.propose(batch.proposals)?;
         self.handle_requests(batch.requests, now);
         if self.divergence.is_set() && self.raw.raft.state != StateRole::Follower {
+            // A request has just marked this leader or candidate as diverged.
             self.step_down();
         }
         self.propose_conf_change(now);
+
+        // Store new restrictions, and then the entries. The remaining steps use raft-rs, so they
+        // are skipped if the write has to wait.
         self.rollback.persist(self.raw.mut_store().log_mut())?;
         self.divergence.persist(self.raw.mut_store().log_mut())?;
         if self.raw.has_ready() {
@@ -304,18 +329,22 @@ impl<L: LogStore> Node<L> {
                 return Ok(());
             }
         }
+
+        // A new leader accepts writes once the applier has been given its whole log.
         if let Some(effect) = self
             .leader_state
             .observe_dispatched(self.apply.dispatched_index())
         {
             self.apply_effect(effect, ProposeError::LostLeadership)?;
         }
+
         if self
             .timer
             .should_campaign(&self.raw.raft, &self.members, now)
         {
             self.campaign_if_allowed(now)?;
         }
+
         self.poll_transfer(now);
         if polled {
             self.on_poll(now)?;
@@ -379,12 +408,17 @@ impl<L: LogStore> Node<L> {
         }
     }
 
+    /// Runs the periodic maintenance, and publishes the status.
     fn on_poll(&mut self, now: Instant) -> Result<(), Fatal> {
         self.recent.advance(now);
         self.compactor.tick(self.raw.mut_store(), now)?;
         self.poll_learners(now);
+
+        // Heartbeats go on despite a wedged applier or a disk fault, so the followers would never
+        // replace this leader by themselves.
         let can_transfer = self.is_leader() && !self.is_sole_voter();
-        let (committed, applied) = (self.apply.dispatched_index(), self.apply.applied());
+        let committed = self.apply.dispatched_index();
+        let applied = self.apply.applied();
         if self.watchdog.observe(committed, applied, can_transfer, now) {
             tracing::error!(
                 applied,
@@ -393,6 +427,7 @@ impl<L: LogStore> Node<L> {
             );
             self.transfer.request(None, now);
         }
+
         if can_transfer
             && let Some(error) = self.disk_error()
             && self.is_fault_transfer_due(now)
@@ -401,13 +436,14 @@ impl<L: LogStore> Node<L> {
             self.last_fault_transfer = Some((self.raw.raft.term, now));
             self.transfer.request(None, now);
         }
+
         self.publish_status();
         Ok(())
     }
 
-    /// Returns whether a leader with a disk fault should transfer leadership now. It backs off,
-    /// because a transfer may fail and all voters may be faulty. If leadership has come back since
-    /// its last transfer, it does not wait with one to a healthy voter.
+    /// Returns whether a leader with a disk fault should transfer leadership now. Transfers back
+    /// off, because they may fail and all voters may be faulty. The backoff is skipped if this
+    /// member was elected again since its last transfer, and a healthy voter can take over.
     fn is_fault_transfer_due(&self, now: Instant) -> bool {
         let Ok(transferee) = self.transferee() else {
             return false;
@@ -440,14 +476,16 @@ impl<L: LogStore> Node<L> {
     }
 
     fn is_reachable(&self, raft_id: u64) -> bool {
+        if raft_id == self.raw.raft.id {
+            return true;
+        }
+        if let Some(is_reachable) = self.outbox.is_reachable(raft_id) {
+            return is_reachable;
+        }
+
+        // The transport does not know. raft-rs tracks the peers' activity only on a leader.
         let progress = self.raw.raft.prs().get(raft_id);
-        let is_assumed_reachable =
-            !self.is_leader() || progress.is_some_and(|progress| progress.recent_active);
-        raft_id == self.raw.raft.id
-            || self
-                .outbox
-                .is_reachable(raft_id)
-                .unwrap_or(is_assumed_reachable)
+        !self.is_leader() || progress.is_some_and(|progress| progress.recent_active)
     }
 
     /// Returns whether a member has a storage fault, as far as this one knows.
@@ -497,6 +535,7 @@ impl<L: LogStore> Node<L> {
             log.evict_replicated(replicated.unwrap_or(0));
             self.reads.observe_applied(progress.applied);
         }
+
         self.observe_store_space(progress)?;
         if let Some(effect) = self
             .leader_state
@@ -504,12 +543,16 @@ impl<L: LogStore> Node<L> {
         {
             self.apply_effect(effect, ProposeError::LostLeadership)?;
         }
+
         self.compact(progress, now)
     }
 
     /// Steps a peer's message, unless it is unsafe or would make raft-rs panic.
     fn step_message(&mut self, message: Message, now: Instant) {
-        let (kind, from) = (message.get_msg_type(), message.from);
+        let kind = message.get_msg_type();
+        let from = message.from;
+
+        // A sole voter that hears from another leader has a disk from before the group grew.
         if self.is_sole_voter()
             && self.is_leader()
             && self.leader_state.is_announced()
@@ -517,6 +560,7 @@ impl<L: LogStore> Node<L> {
         {
             self.rollback.check_no_other_leader(&message);
         }
+
         // A sole voter is the only possible leader; an unknown peer must not depose it.
         let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
         let is_barred_transfer = kind == MessageType::MsgTimeoutNow && self.divergence.is_set();
@@ -526,7 +570,11 @@ impl<L: LogStore> Node<L> {
         {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
+
         election::observe_campaign(&mut self.raw.raft, &message);
+
+        // Raft assumes that disks keep synced writes. These filters protect the acknowledged writes
+        // if a disk was rolled back.
         let last_index = self.raw.raft.raft_log.last_index();
         self.rollback.check_leader_log(&message, &self.raw.raft);
         if !self.rollback.allows(&message, last_index, now) {
@@ -537,6 +585,7 @@ impl<L: LogStore> Node<L> {
         {
             return;
         }
+
         if self.is_leader() && message.term == self.raw.raft.term {
             // A configuration change first probes which peers are alive. Do not count an
             // unreachable peer: it may have died after responding.
@@ -547,6 +596,7 @@ impl<L: LogStore> Node<L> {
                 self.change_learner(ChangeKind::Add, from, now);
             }
         }
+
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(from = format!("{from:x}"), ?kind, %error, "raft message rejected");
         }
@@ -558,9 +608,11 @@ impl<L: LogStore> Node<L> {
             // If leadership was lost in this iteration, ending the term fails the proposals.
             return Ok(());
         }
+
         // These proposals enter the log, so `observe_role` must no longer report that a retry is
         // safe, even if the last leader transfer began with the whole log applied.
         self.transfer.take_drained();
+
         let entries = proposals.into_iter().map(|proposal| Entry {
             data: proposal.data.into(),
             ..Entry::default()
@@ -569,6 +621,7 @@ impl<L: LogStore> Node<L> {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.raw.raft.id;
         message.set_entries(entries.collect());
+
         if let Err(error) = self.raw.raft.step(message) {
             // Later transactions build on the dropped ones, so all in flight must fail.
             tracing::warn!(%error, "proposals dropped");
@@ -631,6 +684,7 @@ impl<L: LogStore> Node<L> {
                 Request::Removed => self.removed = true,
             }
         }
+
         if let Some(context) = self.reads.begin_round(readers, self.is_leader()) {
             self.raw.read_index(context);
         }
@@ -649,24 +703,25 @@ impl<L: LogStore> Node<L> {
 
     fn handle_ready(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut ready = self.with_backpressure(RawNode::ready);
+
+        // A leader sends its appends before its own fsync, so that the followers' fsyncs overlap.
         if !self.commits_conf_change(&ready) {
             self.send(ready.take_messages());
         }
+
         let stage = if ready.snapshot().is_empty() {
             Stage::Append
         } else {
             self.observe_role()?;
             Stage::SaveVote
         };
-        let retry_at = now;
-        self.persist(
-            PendingReady {
-                ready,
-                stage,
-                retry_at,
-            },
-            now,
-        )
+
+        let pending = PendingReady {
+            ready,
+            stage,
+            retry_at: now,
+        };
+        self.persist(pending, now)
     }
 
     /// Returns whether a configuration change was committed since the last sync. The commit index
@@ -679,6 +734,7 @@ impl<L: LogStore> Node<L> {
             .committed_entries()
             .iter()
             .filter(|entry| entry.entry_type != EntryType::EntryNormal);
+
         // Check `pending_conf_index` too: under backpressure, `ready` may omit a committed change
         // although its messages carry the new commit index.
         changes
@@ -702,9 +758,12 @@ impl<L: LogStore> Node<L> {
             self.pending = Some(pending);
             return Ok(());
         }
+
         let metadata = pending.ready.snapshot().get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         loop {
+            // Make the write of the current stage. On a full disk, the same stage is retried later.
             let write_result = match &pending.stage {
                 Stage::SaveVote => self.save_vote(),
                 Stage::Install(_) => Ok(()),
@@ -715,6 +774,7 @@ impl<L: LogStore> Node<L> {
             if self.disk_space.is_log_full() {
                 break;
             }
+
             pending.stage = match &pending.stage {
                 Stage::SaveVote => {
                     tracing::info!(index, term, "installing snapshot");
@@ -744,6 +804,7 @@ impl<L: LogStore> Node<L> {
                 Stage::Append => return self.advance(pending.ready),
             };
         }
+
         pending.retry_at = now + DISK_FULL_RETRY_INTERVAL;
         self.pending = Some(pending);
         Ok(())
@@ -762,6 +823,7 @@ impl<L: LogStore> Node<L> {
         if !ready.must_sync() && !self.commits_conf_change(ready) {
             return Ok(());
         }
+
         let hard_state = self.raw.raft.hard_state();
         // The real clock only feeds the metric, the status and the warning.
         let started = Instant::now();
@@ -770,6 +832,7 @@ impl<L: LogStore> Node<L> {
             self.raw.mut_store().log_mut().sync_commit()?;
         }
         self.synced_commit = hard_state.commit;
+
         let took = started.elapsed();
         observe(&LOG_WRITE_LATENCY, took);
         self.recent.record_write(took);
@@ -783,11 +846,14 @@ impl<L: LogStore> Node<L> {
     fn advance(&mut self, mut ready: Ready) -> Result<(), Fatal> {
         self.send(ready.take_messages());
         self.send(ready.take_persisted_messages());
+
         // The applier must see the end of a term before the next term's entries.
         self.observe_role()?;
         self.dispatch(ready.take_committed_entries())?;
         self.reads
             .confirm(ready.take_read_states(), self.apply.applied());
+
+        // The write may have committed further entries, as it always does on a sole voter.
         let mut light = self.with_backpressure(|raw| raw.advance_append(ready));
         self.send(light.take_messages());
         self.dispatch(light.take_committed_entries())
@@ -797,6 +863,8 @@ impl<L: LogStore> Node<L> {
         if messages.is_empty() {
             return;
         }
+
+        // Add this member's reports, in fields that raft leaves unused.
         if !self.members.is_voter(self.raw.raft.id) {
             let out_of_space = self.disk_space.error().is_some();
             for message in &mut messages {
@@ -806,6 +874,7 @@ impl<L: LogStore> Node<L> {
         for message in &mut messages {
             rollback::attach_commit(message, self.raw.raft.raft_log.committed);
         }
+
         // SwarmKit's forced recovery panics on an entry that adds a learner. Withhold it from
         // Engines and compact the log, so that they get a snapshot instead.
         messages.retain(|message| {
@@ -816,6 +885,7 @@ impl<L: LogStore> Node<L> {
             }
             !is_withheld
         });
+
         let messages = messages.into_iter().filter_map(convert::message_to_wire);
         self.outbox.send(messages.collect());
     }
@@ -825,6 +895,7 @@ impl<L: LogStore> Node<L> {
     fn dispatch(&mut self, committed: Vec<Entry>) -> Result<(), Fatal> {
         // Object versions come from the published last index, which must not trail the applied one.
         self.publish_indexes();
+
         let mut batch = Vec::with_capacity(committed.len());
         for entry in committed {
             let membership = match entry.get_entry_type() {
@@ -846,6 +917,7 @@ impl<L: LogStore> Node<L> {
         if !self.is_leader() || !self.leader_state.is_announced() {
             return change.fail(RaftError::LostLeadership.into());
         }
+
         let force = self.shared.is_removal_forced(change.member.raft_id);
         let committed = self.raw.raft.raft_log.committed;
         let deadline = now + self.shared.election_timeout;
@@ -861,6 +933,7 @@ impl<L: LogStore> Node<L> {
         if !self.is_leader() {
             return;
         }
+
         // Only a removal needs the voters, and this runs in every iteration.
         let voters = if self.conf_changes.is_probing() {
             self.voters_with_match_index()
@@ -871,6 +944,7 @@ impl<L: LogStore> Node<L> {
         let Some(entry) = self.conf_changes.poll(raft.id, voters, now) else {
             return;
         };
+
         // `MsgPropose` would reject the entry: raft-rs cannot decode SwarmKit's number for
         // AddLearner. These are the same steps without the decoding.
         let is_busy = raft.has_pending_conf() || raft.lead_transferee.is_some();
@@ -898,6 +972,7 @@ impl<L: LogStore> Node<L> {
         let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
             .map_err(|error| unsupported_entry(entry, error))?;
         let is_reconfigured = self.members.apply_change(kind, &change);
+
         // Skip the first entry, which only adds the manager that created the cluster.
         if entry.index > 1 {
             tracing::info!(
@@ -908,12 +983,14 @@ impl<L: LogStore> Node<L> {
                 "raft membership change"
             );
         }
+
         if is_reconfigured
             && let Some(change) = convert::conf_change_to_raft_rs(kind, change.node_id())
         {
             let applied = self.raw.apply_conf_change(&change);
             applied.map_err(|error| unsupported_entry(entry, error))?;
         }
+
         self.members_changed();
         self.conf_changes.observe_applied(&change);
         Ok(self.members.to_membership())
@@ -924,10 +1001,12 @@ impl<L: LogStore> Node<L> {
             .members
             .send_replace(self.members.clone().into());
         self.outbox.set_members(&self.members);
+
         if let Some(leader) = self.leader().filter(|id| self.members.is_removed(*id)) {
             election::give_up_leader(&mut self.raw.raft, leader, "it was removed");
         }
         self.removed |= self.members.is_removed(self.raw.raft.id);
+
         self.limit_inflight();
         self.publish_status();
     }
@@ -950,6 +1029,7 @@ impl<L: LogStore> Node<L> {
         if !self.leader_state.is_announced() {
             return;
         }
+
         let committed = self.raw.raft.raft_log.committed;
         let is_connected = |raft_id| self.outbox.is_reachable(raft_id) == Some(true);
         if let Some(stalled) = self
@@ -987,6 +1067,7 @@ impl<L: LogStore> Node<L> {
             };
             self.apply_effect(effect, error)?;
         }
+
         if let Some(leader) = self.leader()
             && self.leader_state.record_term_has_leader(term)
         {
@@ -996,9 +1077,12 @@ impl<L: LogStore> Node<L> {
                 counter.inc();
             }
         }
+
+        // An entry of the current term shows that this member has caught up with a leader.
         if self.leader().is_some() && self.raw.raft.raft_log.term(last_index) == Ok(term) {
             self.first_election = None;
         }
+
         self.shared.set_known_leader(self.leader());
         Ok(())
     }
@@ -1042,6 +1126,7 @@ impl<L: LogStore> Node<L> {
                 self.shared.announce(Leadership::Follower {
                     leader: self.leader(),
                 });
+
                 self.shared.forced_demotions.lock().clear();
                 self.reads.fail(&ProposeError::LostLeadership);
                 self.conf_changes.abort(RaftError::LostLeadership.into());
@@ -1066,6 +1151,7 @@ impl<L: LogStore> Node<L> {
         if !self.transfer.is_due(drained || !self.is_leader(), now) {
             return;
         }
+
         let result = self.transferee().map(|target| {
             tracing::info!(to = format!("{target:x}"), "transferring leadership");
             // raft-rs would ignore a second attempt for a whole election timeout.
@@ -1075,12 +1161,14 @@ impl<L: LogStore> Node<L> {
         self.transfer.finish(&result, drained);
     }
 
-    /// Returns the reachable voter with the longest log. A Docker Engine ranks below the others,
-    /// and a voter that has a fault ranks last. A diverged voter would refuse.
+    /// Chooses the target of a leadership transfer: the reachable voter with the longest log. A
+    /// Docker Engine ranks below the others, and a voter with a fault ranks last. A diverged voter
+    /// is never chosen, because it would refuse.
     fn transferee(&self) -> Result<u64, RaftError> {
         if !self.is_leader() {
             return Err(RaftError::LostLeadership);
         }
+
         let raft = &self.raw.raft;
         let matched = |id| raft.prs().get(id).map(|progress| progress.matched);
         self.members
@@ -1102,6 +1190,7 @@ impl<L: LogStore> Node<L> {
 
     // Disk
 
+    /// Advances the repair and the compaction of the log, which both need work from the applier.
     fn compact(&mut self, progress: &ApplyProgress, now: Instant) -> Result<(), Fatal> {
         if let Some(reason) = self.raw.store().take_corruption() {
             self.compactor.request_repair(reason);
@@ -1109,11 +1198,13 @@ impl<L: LogStore> Node<L> {
         if let Some(task) = self.compactor.poll_repair(self.raw.mut_store(), now)? {
             self.apply.send(task)?;
         }
+
         if self.compactor.awaits_applier() {
             let limits = self.peer_limits();
             self.compactor
                 .finish(self.raw.mut_store(), progress, limits, now)?;
         }
+
         let is_corrupt = (self.corruption_check)().is_some();
         if self.compactor.start(progress, is_corrupt) {
             self.apply.send(ApplyTask::Sync)?;
@@ -1126,6 +1217,7 @@ impl<L: LogStore> Node<L> {
         if !self.is_leader() {
             return limits;
         }
+
         for (id, progress) in self.raw.raft.prs().iter() {
             let sent = progress.next_idx.saturating_sub(1);
             if progress.state == ProgressState::Snapshot || self.members.is_learner(*id) {
@@ -1202,6 +1294,7 @@ impl<L: LogStore> Node<L> {
         let is_damaged = self.corruption().is_some()
             || self.rollback.error().is_some()
             || self.divergence.is_set();
+
         let status = Status {
             raft_id: raft.id,
             term: raft.term,
@@ -1235,21 +1328,26 @@ impl<L: LogStore> Node<L> {
     fn member_view(&self, member: &RaftMember) -> MemberView {
         let raft_id = member.raft_id;
         let learner = self.members.is_learner(raft_id);
-        let progress = self
-            .raw
-            .raft
-            .prs()
-            .get(raft_id)
-            .filter(|_| self.is_leader());
-        let matched = progress.map(|progress| progress.matched);
+        let mut matched = None;
+        if self.is_leader()
+            && let Some(progress) = self.raw.raft.prs().get(raft_id)
+        {
+            matched = Some(progress.matched);
+        }
+        let catch_up = if learner {
+            self.learners.progress(raft_id)
+        } else {
+            None
+        };
         let health = self.health_of(raft_id);
+
         MemberView {
             raft_id,
             node_id: member.node_id.clone(),
             addr: member.addr.clone(),
             leader: self.leader() == Some(raft_id),
             learner,
-            catch_up: self.learners.progress(raft_id).filter(|_| learner),
+            catch_up,
             reachable: self.is_reachable(raft_id),
             stopped: self.outbox.is_stopped(raft_id),
             faulty: self.is_faulty(raft_id),
@@ -1278,6 +1376,8 @@ impl<L: LogStore> Node<L> {
             self.shut_down()?;
             return Err(Fatal::Removed);
         }
+
+        // A graceful stop gives the writes in flight until the deadline to commit.
         let Some(deadline) = self.drain_deadline else {
             return Ok(Step::Continue);
         };
@@ -1288,6 +1388,7 @@ impl<L: LogStore> Node<L> {
         if in_flight && now < deadline && !self.disk_space.is_log_full() {
             return Ok(Step::Continue);
         }
+
         self.shut_down()?;
         Ok(Step::Stopped)
     }
@@ -1298,6 +1399,7 @@ impl<L: LogStore> Node<L> {
         self.shared.inbox.stop();
         self.end_term(ProposeError::Stopped)?;
         self.apply.send(ApplyTask::Stop)?;
+
         let hard_state = self.raw.raft.hard_state();
         let store = self.raw.mut_store();
         // With a pending `Ready`, the commit index may refer to entries that are not in the log.

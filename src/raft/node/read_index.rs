@@ -33,6 +33,7 @@ impl ReadIndex {
             respond(readers, &Err(ProposeError::Busy));
             return None;
         }
+
         self.last_round += 1;
         self.rounds.push_back((self.last_round, readers));
         Some(self.last_round.to_be_bytes().to_vec())
@@ -49,6 +50,7 @@ impl ReadIndex {
             self.confirmed
                 .extend(rounds.map(|(_, readers)| (state.index, readers)));
         }
+
         self.observe_applied(applied);
     }
 

@@ -72,8 +72,12 @@ impl RollbackGuard {
         message: &Message,
         raft: &Raft<LogView<L>>,
     ) {
+        // A deposed leader's log may differ without any fault.
+        if message.term < raft.term {
+            return;
+        }
+
         match message.get_msg_type() {
-            _ if message.term < raft.term => {}
             MessageType::MsgAppend => {
                 let mut entries = message.entries.iter();
                 if term_conflicts(raft, message.index, message.log_term)
@@ -95,8 +99,16 @@ impl RollbackGuard {
     /// Returns whether a member whose log ends at `last_index` may step the message. Also records
     /// the loss if the message reveals one.
     pub(crate) fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
-        let allowed = match message.get_msg_type() {
-            _ if self.lost == DIVERGED => false,
+        let allowed = !self.has_diverged() && self.check_lost_entries(message, last_index);
+        if !allowed && self.log_limiter.allow(now) {
+            tracing::error!(last_index, error = self.error(), "ignoring raft messages");
+        }
+        allowed
+    }
+
+    /// Implements [`RollbackGuard::allows`] for a member whose log has not diverged.
+    fn check_lost_entries(&mut self, message: &Message, last_index: u64) -> bool {
+        match message.get_msg_type() {
             // A heartbeat's commit index never exceeds what the follower acknowledged, so this
             // member has lost entries.
             MessageType::MsgHeartbeat if message.commit > last_index => {
@@ -112,11 +124,7 @@ impl RollbackGuard {
                 message.reject || self.lost.index == 0
             }
             _ => true,
-        };
-        if !allowed && self.log_limiter.allow(now) {
-            tracing::error!(last_index, error = self.error(), "ignoring raft messages");
         }
-        allowed
     }
 
     /// Lifts the restriction if the log has caught up, and writes any changed state to the log. A
@@ -128,6 +136,7 @@ impl RollbackGuard {
         {
             self.lost = LogPosition::default();
         }
+
         if self.lost != self.stored_lost {
             match log.set_lost_position(self.lost) {
                 Ok(()) => self.stored_lost = self.lost,
@@ -169,6 +178,7 @@ fn term_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, index: u64, term: u64) -
     if index > log.committed {
         return false;
     }
+
     // raft-rs reports term 0 for a compacted entry. Its real term is at most that of the last
     // committed entry.
     let term_at = |index| log.term(index).ok().filter(|term| *term != 0);
@@ -181,9 +191,11 @@ fn term_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, index: u64, term: u64) -
 /// Returns whether `entry` contradicts a committed entry, or any entry of the same term. The latter
 /// means that a forgotten vote has produced two leaders of that term.
 fn entry_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, entry: &Entry) -> bool {
-    let (log, index) = (raft.store(), entry.index);
-    let has_other_data = |local: Entry| local.term == entry.term && local.data != entry.data;
-    term_conflicts(raft, index, entry.term) || log.entry(index).is_some_and(has_other_data)
+    term_conflicts(raft, entry.index, entry.term)
+        || raft
+            .store()
+            .entry(entry.index)
+            .is_some_and(|local| local.term == entry.term && local.data != entry.data)
 }
 
 #[cfg(test)]

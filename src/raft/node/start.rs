@@ -29,12 +29,14 @@ pub fn start(
 ) -> Result<Handle, RaftError> {
     let monitored_store = store.clone();
     config.corruption = Arc::new(move || monitored_store.db().corruption());
+
     let mut machine = StoreMachine::new(store.clone(), config.incoming.clone());
     let applied = Applied {
         index: store.applied(),
         membership: store.membership(),
         retention: machine.retention(),
     };
+
     // This member may lead as soon as the threads run, so the store needs its proposer first.
     spawn(config, log, machine, applied, outbox, |handle| {
         store.set_proposer(Arc::new(handle.clone()));
@@ -52,6 +54,8 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
 ) -> Result<Handle, RaftError> {
     let log = LogView::new(log, applied.index, &applied.membership);
     let read_failure = log.read_failure();
+
+    // raft-rs panics on an inconsistent log, which must become an error of the start.
     let build = || Node::new(&config, log, machine, applied, outbox, Instant::now());
     let (mut node, mut applier) = catch_unwind(AssertUnwindSafe(build))
         .map_err(|panic| RaftError::Start(panic_text(&*panic)))?
@@ -67,7 +71,9 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
             &on_fatal,
         )
     })?;
-    let (shared, on_fatal) = (handle.shared.clone(), config.on_fatal);
+
+    let shared = handle.shared.clone();
+    let on_fatal = config.on_fatal;
     spawn_thread("raft", move || {
         let exit_status = supervise(|| run_node(&mut node), &read_failure, &on_fatal);
         // Close the files before any handle reports that the member has stopped.
@@ -126,6 +132,7 @@ fn supervise(
             .take()
             .unwrap_or_else(|| panic_text(&*panic)),
     });
+
     let thread = std::thread::current();
     tracing::error!(thread = thread.name(), %error, "raft member failed; aborting");
     on_fatal(&error.to_string());

@@ -91,6 +91,7 @@ fn joiner_address(requested: &str, caller: Option<SocketAddr>) -> Result<String,
     if host.is_empty() || port == 0 {
         return Err(invalid());
     }
+
     match (host.parse::<IpAddr>(), caller) {
         (Ok(ip), Some(caller)) if ip.is_unspecified() => {
             Ok(SocketAddr::new(caller.ip(), port).to_string())
@@ -129,12 +130,14 @@ pub(crate) fn plan_join(
             let update = (member.addr != joiner.addr).then_some((ChangeKind::Update, joiner));
             return JoinPlan {
                 raft_id,
-                changes: Vec::from_iter(update),
+                changes: update.into_iter().collect(),
             };
         }
         None if raft_id != 0 && last_index == 0 && !members.is_removed(raft_id) => raft_id,
         _ => fresh_id,
     };
+
+    // A node has one member, so its earlier raft IDs are removed first.
     let mut changes: Vec<_> = members
         .members()
         .filter(|member| member.node_id == joiner.node_id)
@@ -159,6 +162,7 @@ fn check_replacement(
             "the member has not responded to this leader yet",
         ));
     }
+
     // With two voters, the removal of the old raft ID commits only if that member acknowledges it,
     // and it is not running. The removal would stay in the log, and commit unexpectedly if the node
     // were started with its old data again.
@@ -279,6 +283,7 @@ impl MembershipService {
             let text = format!("{UNREACHABLE}: {}", status.message());
             Status::new(status.code(), text)
         })?;
+
         let existing = self.members_of(node_id);
         // Any member may become leader. An Engine that is not allowed gets another error later.
         let feature_level = match &capabilities {
@@ -293,6 +298,7 @@ impl MembershipService {
                 "cannot add a Docker Engine or an earlier release as a manager: {obstacle}"
             )));
         }
+
         let Some(capabilities) = capabilities else {
             return Ok(None);
         };
@@ -307,6 +313,7 @@ impl MembershipService {
                 capabilities.raft_tick_ms
             )));
         }
+
         for old in existing.iter().filter(|old| old.addr != addr) {
             self.check_not_duplicate(old, &capabilities).await?;
         }
@@ -325,6 +332,7 @@ impl MembershipService {
             }
             return Ok(raft_id);
         }
+
         if !self.admits_engines() {
             // The Engine discards its identity after this error, without telling the cluster.
             self.nodes.remove_newcomer(node_id).await;
@@ -339,6 +347,7 @@ impl MembershipService {
                 "cannot add a Docker Engine while another manager is catching up; try again",
             ));
         }
+
         // Several Engines may be promoted at once. Wait for the one added last, which counts as
         // down until it responds.
         let deadline = tokio::time::Instant::now() + DIAL_BACK_TIMEOUT;
@@ -347,6 +356,7 @@ impl MembershipService {
             tokio::time::sleep(self.member.shared.poll_interval).await;
         }
         check()?;
+
         let raft_id = new_raft_id();
         let joiner = RaftMember {
             raft_id,
@@ -358,6 +368,7 @@ impl MembershipService {
             .change(ChangeKind::Add, joiner)
             .await
             .map_err(rejection)?;
+
         tracing::info!(
             node_id,
             raft_id = format!("{raft_id:x}"),
@@ -440,6 +451,7 @@ impl RaftMembership for MembershipService {
         if self.member.is_running() && self.member.status().leader.is_none() {
             return self.join_without_leader(&request);
         }
+
         self.check_leader().map_err(rejection)?;
         let caller = Caller::of(&request)?;
         self.check_epoch(&request)?;
@@ -451,6 +463,8 @@ impl RaftMembership for MembershipService {
             )));
         }
         let addr = joiner_address(&request.get_ref().addr, caller.remote_addr)?;
+
+        // Leadership may have ended during the wait for the lock.
         let _guard = self.change_lock.lock().await;
         self.check_leader().map_err(rejection)?;
         // Read before the probe: a later acknowledgement could exceed the probed last index, as if
@@ -461,6 +475,7 @@ impl RaftMembership for MembershipService {
             fail::fail_point!("join::engine_admitted");
             return Ok(self.join_response(raft_id));
         };
+
         let joiner = RaftMember {
             raft_id: capabilities.raft_id,
             node_id: caller.node_id.clone(),
@@ -474,6 +489,7 @@ impl RaftMembership for MembershipService {
             capabilities.last_index,
             new_raft_id(),
         );
+
         let has_engine = may_have_engine(&views, self.allow_engine_managers);
         if changes
             .iter()
@@ -493,6 +509,7 @@ impl RaftMembership for MembershipService {
             }
             self.member.change(kind, member).await.map_err(rejection)?;
         }
+
         tracing::info!(
             node_id = caller.node_id,
             addr,
@@ -511,6 +528,7 @@ impl RaftMembership for MembershipService {
         let Some(node) = request.into_inner().node else {
             return Err(Status::invalid_argument("no node information provided"));
         };
+
         self.check_leader().map_err(unknown_status)?;
         let _guard = self.change_lock.lock().await;
         tracing::info!(

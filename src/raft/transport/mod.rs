@@ -93,6 +93,7 @@ impl Shared {
                 tracing::warn!(raft_id = id, "peer became unreachable");
             }
         }
+
         // Report every refusal, because a late message of a dead leader undoes the first report.
         if contact == Contact::Stopped {
             self.report(Request::PeerExited { raft_id });
@@ -160,6 +161,7 @@ impl Transport {
             capabilities: Mutex::default(),
             directory,
         });
+
         let transport = Transport {
             shared: shared.clone(),
             local_id,
@@ -187,6 +189,7 @@ impl Transport {
             return;
         }
         self.next_reroute = now + REROUTE_INTERVAL;
+
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_failing()) {
             let addrs = [
                 self.shared.directory.announced_addr(*id),
@@ -214,6 +217,7 @@ impl Outbox for Transport {
                 );
                 self.connect(to, &addr);
             }
+
             if let Some(peer) = self.peers.get(&to)
                 && !peer.send(message)
             {
@@ -232,6 +236,7 @@ impl Outbox for Transport {
                 self.connect(member.raft_id, &member.addr);
             }
         }
+
         // A removed leader stops at once. `Peer::stop_after_grace_period` keeps its links open
         // briefly, so that the final commit index reaches the other members.
         let is_removed = members.is_removed(self.local_id);
@@ -239,6 +244,7 @@ impl Outbox for Transport {
             // This member is still joining, so the configuration may not list its leader yet.
             return;
         }
+
         let removed_ids: Vec<u64> = self
             .peers
             .keys()

@@ -155,7 +155,8 @@ impl PeerLink {
     }
 
     fn send_snapshot(&self, message: raftpb::Message) {
-        let (shared, addr) = (self.shared.clone(), self.addr.clone());
+        let shared = self.shared.clone();
+        let addr = self.addr.clone();
         let runtime = shared.runtime.clone();
         runtime.spawn(snapshot::send(shared, self.raft_id, addr, message));
     }
@@ -214,8 +215,10 @@ impl PeerTask {
             error = status.message(),
             "peer connection failed"
         );
+
         link.failing.store(true, Ordering::Relaxed);
         link.shared.set_contact(link.raft_id, contact);
+
         if status.code() == Code::DeadlineExceeded {
             // The attempt has waited already, and a link that returns must be found soon.
             self.backoff.reset();
@@ -267,12 +270,13 @@ impl PeerTask {
     /// Sends queued messages until the connection ends.
     async fn serve(&mut self, connection: &Connection) -> Disconnect {
         self.responded = false;
-        let (shared, raft_id) = (self.link.shared.clone(), self.link.raft_id);
-        let result = match with_send_timeout(handshake::fetch_capabilities(
-            connection.channel.clone(),
-        ))
-        .await
-        {
+        let shared = self.link.shared.clone();
+        let raft_id = self.link.raft_id;
+
+        // The capabilities tell a swarmd, which accepts a stream, from a Docker Engine.
+        let capabilities =
+            with_send_timeout(handshake::fetch_capabilities(connection.channel.clone())).await;
+        let result = match capabilities {
             // A manager without raft data reports raft ID 0.
             Ok(Some(capabilities))
                 if capabilities.raft_id != 0 && capabilities.raft_id != raft_id =>
@@ -289,6 +293,7 @@ impl PeerTask {
             }
             Err(status) => Err(status),
         };
+
         match result {
             Err(status) if is_removal(&status) => Disconnect::Removed,
             result => {
@@ -322,11 +327,14 @@ impl PeerTask {
             Some((message, outgoing))
         });
         let messages = messages.take_until(stop.cancelled_owned());
+
         let mut client = PeerClient::new(connection.channel.clone());
         let request = self.link.shared.directory.request(messages);
         let mut acks = with_send_timeout(client.messages(request))
             .await?
             .into_inner();
+
+        // The gRPC client drives the outgoing stream. This task only watches the acknowledgements.
         let mut unacked = Unacked::new(Instant::now());
         let mut checks = tokio::time::interval(ACK_CHECK_INTERVAL);
         loop {
@@ -369,6 +377,7 @@ impl PeerTask {
                 () = connection.closed.cancelled() => return Ok(()),
                 sent = sending => sent?,
             };
+
             if !is_serving {
                 return Err(Status::unavailable(handshake::NOT_SERVING));
             }
@@ -429,7 +438,8 @@ impl Unacked {
     }
 
     fn acknowledge(&mut self, received: u64, now: Instant) {
-        (self.received, self.since) = (received, now);
+        self.received = received;
+        self.since = now;
     }
 
     /// Returns whether the peer has owed an acknowledgement for too long.
@@ -437,7 +447,8 @@ impl Unacked {
         if self.received >= self.expected.messages {
             let bytes = u32::try_from(sent.bytes - self.expected.bytes).unwrap_or(u32::MAX);
             self.timeout = SEND_TIMEOUT_MAX.min(SEND_TIMEOUT + SEND_TIME_PER_BYTE * bytes);
-            (self.expected, self.since) = (sent, now);
+            self.expected = sent;
+            self.since = now;
         }
         self.received < self.expected.messages && now.duration_since(self.since) >= self.timeout
     }
@@ -445,8 +456,10 @@ impl Unacked {
 
 /// Sends one message in SwarmKit's unary call.
 async fn deliver(channel: Channel, message: raftpb::Message) -> Result<(), Status> {
-    let (mut client, message) = (RaftClient::new(channel), Some(message));
-    let request = ProcessRaftMessageRequest { message };
+    let mut client = RaftClient::new(channel);
+    let request = ProcessRaftMessageRequest {
+        message: Some(message),
+    };
     client.process_raft_message(request).await.map(drop)
 }
 

@@ -44,7 +44,8 @@ pub(super) async fn send(
 ) -> Result<u64, Status> {
     let internal = |error: StoreError| Status::internal(error.to_string());
     let snapshot = OutgoingSnapshot::from_store(&shared.store).map_err(internal)?;
-    let (metadata, peer) = (snapshot.metadata(), message.to());
+    let metadata = snapshot.metadata();
+    let peer = message.to();
     let lists_peer =
         |conf: &raftpb::ConfState| conf.voters.contains(&peer) || conf.learners.contains(&peer);
     if !metadata.conf_state.as_ref().is_some_and(lists_peer) {
@@ -53,6 +54,7 @@ pub(super) async fn send(
             "the peer's admission is not applied yet",
         ));
     }
+
     message.snapshot = Some(raftpb::Snapshot {
         data: None,
         metadata: Some(metadata),
@@ -70,6 +72,7 @@ pub(super) async fn send(
         ..Default::default()
     };
 
+    // Read the next chunk from the store while the previous one is on the network.
     let (output, mut chunks) = mpsc::channel(1);
     let read_all = async {
         blocking(move || read_chunks(&snapshot, &output))
@@ -85,7 +88,9 @@ pub(super) async fn send(
         Ok(())
     };
     let (tail, ()) = tokio::try_join!(read_all, send_all)?;
-    (chunk.data, chunk.last) = (tail, true);
+
+    chunk.data = tail;
+    chunk.last = true;
     sender.deliver(&chunk).await?;
     Ok(chunk.offset + chunk.data.len() as u64)
 }
@@ -125,15 +130,19 @@ impl Sender<'_> {
             });
             let member =
                 member.ok_or_else(|| Status::aborted("the term ended or the peer was removed"))?;
+
             let result = timeout(CALL_TIMEOUT, self.call(chunk.clone())).await;
-            let (raft_id, offset) = (format!("{:x}", self.peer), chunk.offset);
+            let raft_id = format!("{:x}", self.peer);
+            let offset = chunk.offset;
             match result.unwrap_or_else(|_| Err(Status::unavailable("timed out"))) {
                 Ok(()) => {
                     if interrupted {
                         tracing::info!(raft_id, offset, "resumed snapshot transfer");
                     }
-                    let (raft_id, bytes) = (self.peer, offset + chunk.data.len() as u64);
-                    member.report(Request::SnapshotProgress { raft_id, bytes });
+                    member.report(Request::SnapshotProgress {
+                        raft_id: self.peer,
+                        bytes: offset + chunk.data.len() as u64,
+                    });
                     return Ok(());
                 }
                 Err(status)
@@ -211,6 +220,7 @@ fn store_chunk(
 ) -> Result<(), Status> {
     let failed = |error: SnapshotError| Status::aborted(error.to_string());
     let transfer_id = chunk.transfer_id;
+
     let mut partial = match slot.take_if(|partial| partial.transfer_id == transfer_id) {
         Some(partial) if chunk.offset < partial.received && !chunk.last => {
             // The chunk is already stored, but the sender missed its acknowledgement.
@@ -237,6 +247,7 @@ fn store_chunk(
             )));
         }
     };
+
     if chunk.offset > 0 {
         fail::fail_point!("snapshot::later_chunk");
     }
@@ -244,6 +255,7 @@ fn store_chunk(
     if chunk.last {
         return partial.spool.finish().map_err(failed);
     }
+
     partial.received += chunk.data.len() as u64;
     *slot = Some(partial);
     Ok(())

@@ -49,16 +49,19 @@ impl Queue {
         loop {
             {
                 let mut pending = self.pending.lock();
-                deadline = pending
-                    .is_commit_only()
-                    .then(|| deadline.unwrap_or_else(|| Instant::now() + COMMIT_DELAY))
-                    .filter(|until| Instant::now() < *until);
+                if pending.is_commit_only() {
+                    let until = deadline.unwrap_or_else(|| Instant::now() + COMMIT_DELAY);
+                    deadline = (Instant::now() < until).then_some(until);
+                } else {
+                    deadline = None;
+                }
                 if deadline.is_none()
                     && let Some(message) = pending.pop()
                 {
                     return message;
                 }
             }
+
             match deadline {
                 Some(until) => {
                     let _ = tokio::time::timeout_at(until, self.arrived.notified()).await;
@@ -98,6 +101,7 @@ impl Pending {
                 return;
             }
         }
+
         self.last_bytes = bytes;
         self.messages.push_back(message);
     }

@@ -130,6 +130,7 @@ impl RaftRpc {
             Status::resource_exhausted("another snapshot is being received; try again later")
         })?;
         *guard = None; // Discards any partly received snapshot.
+
         let header = without_data(&first);
         let metadata = header.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
@@ -140,6 +141,7 @@ impl RaftRpc {
                 _guard: guard,
             })
         });
+
         let mut locked = append_chunk(started.await.map_err(snapshot_status)?, &mut first).await?;
         while let Some(chunk) = chunks.message().await? {
             let mut message = validate_next_chunk(header.index(), chunk.message)?;
@@ -148,6 +150,7 @@ impl RaftRpc {
             }
             locked = append_chunk(locked, &mut message).await?;
         }
+
         // A cancelled stream ends just like a complete one. Yield, so that the server can drop this
         // future if the call was cancelled. Otherwise a partial snapshot would be taken as whole.
         tokio::task::yield_now().await;
@@ -169,6 +172,7 @@ impl RaftRpc {
         let Some(message) = message else {
             return Ok(());
         };
+
         let members = self.member.configuration();
         let from = message.from();
         if members.is_removed(from) {
@@ -178,6 +182,7 @@ impl RaftRpc {
             tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
             return Ok(());
         }
+
         match convert::message_from_wire(message) {
             Ok(message) if message.msg_type == eraftpb::MessageType::MsgRequestVote => {
                 self.step_vote(&members, message)
@@ -198,16 +203,21 @@ impl RaftRpc {
     /// need a dial-back in every election, and on a slow link all would time out. A pre-vote needs
     /// no check either, because it changes no term and succeeds only if the responses arrive.
     fn step_vote(&self, members: &Members, message: eraftpb::Message) {
-        let listed = members.member(message.from);
-        let Some(candidate) = listed.filter(|_| !self.member.is_reachable(message.from)) else {
+        let Some(candidate) = members.member(message.from) else {
             return self.member.step(message);
         };
+        if self.member.is_reachable(message.from) {
+            return self.member.step(message);
+        }
+
         let announced = self.directory.announced_addr(message.from);
         let addr = announced.unwrap_or_else(|| candidate.addr.clone());
         let Ok(permit) = self.dial_back_permits.clone().try_acquire_owned() else {
             return tracing::debug!("vote request dropped: too many dial-backs in flight");
         };
-        let (member, dial_back) = (self.member.clone(), self.dial_back.clone());
+
+        let member = self.member.clone();
+        let dial_back = self.dial_back.clone();
         // A vote that is sent after this timeout would miss the election.
         let timeout = member.shared.election_timeout / 2;
         tokio::spawn(async move {
@@ -242,6 +252,7 @@ impl RaftRpc {
             }
             _ => {}
         }
+
         if message.r#type == Some(raftpb::MessageType::MsgProp as i32) {
             return Some("members do not forward proposals");
         }
@@ -264,6 +275,7 @@ impl RaftRpc {
         let first = chunks.message().await?;
         let first = first.and_then(|chunk| chunk.message);
         let first = first.ok_or(ChunkError::NoMessage)?;
+
         if is_snapshot(&first) {
             let members = self.member.configuration();
             if self.reason_to_drop(&members, caller, &first).is_some() {
@@ -271,6 +283,7 @@ impl RaftRpc {
             }
             return self.receive_snapshot(first, chunks).await;
         }
+
         // Only a snapshot without metadata, which is dropped, may go on.
         while let Some(chunk) = chunks.message().await? {
             validate_next_chunk(first.index(), chunk.message)?;
@@ -445,12 +458,14 @@ impl Peer for PeerService {
         let chunk = request.into_inner();
         let message = chunk.message.clone().filter(is_snapshot);
         let message = message.ok_or(ChunkError::NotSnapshot)?;
+
         if let Some(reason) = raft.reason_to_drop(&raft.member.configuration(), &caller, &message) {
             return Err(Status::aborted(reason));
         }
         if message.term() < raft.member.status().term {
             return Err(Status::aborted("the sender is no longer the leader"));
         }
+
         let complete = chunk.last.then_some(message);
         resumable::receive(&raft.receiving, raft.incoming.clone(), chunk).await?;
         raft.process(&caller, complete)?;

@@ -45,6 +45,7 @@ pub(crate) async fn send(
 ) {
     let id = format!("{raft_id:x}");
     tracing::info!(raft_id = id, "sending snapshot");
+
     let start = std::time::Instant::now();
     let status = match deliver(&shared, &addr, message).await {
         Ok(bytes) => {
@@ -62,6 +63,7 @@ pub(crate) async fn send(
             SnapshotStatus::Failure
         }
     };
+
     shared.report(Request::SnapshotSent { raft_id, status });
 }
 
@@ -69,6 +71,7 @@ pub(crate) async fn send(
 async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Result<u64, Status> {
     let permit = shared.snapshot_permits.try_acquire();
     let _permit = permit.map_err(|_| Status::resource_exhausted("too many snapshots in flight"))?;
+
     match resumable::send(shared, addr, message.clone()).await {
         Err(status) if status.code() == Code::Unimplemented => {
             deliver_chunked(shared, addr, message).await
@@ -88,6 +91,8 @@ async fn deliver_chunked(
     let outgoing = OutgoingSnapshot::from_store(&shared.store);
     let outgoing = outgoing.map_err(|error| Status::internal(error.to_string()))?;
     let metadata = outgoing.metadata();
+
+    // A blocking thread reads the store, a few pieces ahead of the network.
     let (pieces, piece_rx) = mpsc::channel::<Vec<u8>>(PIECES_AHEAD);
     let runtime = shared.runtime.clone();
     let complete = Arc::new(AtomicBool::new(false));
@@ -106,6 +111,8 @@ async fn deliver_chunked(
             (wrote_all, bytes)
         }
     });
+
+    // The receiver may respond before the end of the stream, to reject it.
     let chunks = chunks(piece_rx, message, metadata, complete);
     let mut client = RaftClient::new(channel);
     let mut sent = std::pin::pin!(client.stream_raft_message(shared.directory.request(chunks)));
@@ -120,6 +127,7 @@ async fn deliver_chunked(
             .await
             .map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))?,
     };
+
     match wrote_all {
         Ok(true) => response.map(|_| bytes),
         Ok(false) => response.and(Err(Status::cancelled("snapshot stream stalled"))),
