@@ -94,6 +94,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
         checks.host(manager);
         checks.stale_address(manager);
         checks.plugins(manager);
+        checks.root_passphrase(manager);
         checks.backups(manager);
         checks.notifications(manager);
     }
@@ -922,6 +923,21 @@ impl Checks<'_> {
         };
         let message = format!("manager {name} cannot send notifications: {cause}");
         self.add(Kind::NotifyFailed, Warning, name, message, [action]);
+    }
+
+    fn root_passphrase(&mut self, manager: &Manager) {
+        if !manager.lacks_root_passphrase {
+            return;
+        }
+
+        let name = self.facts.node_name(&manager.status.node_id);
+        let message = format!(
+            "manager {name} lacks the passphrase (KEK) of the root CA key; while it leads, no node \
+             can join or renew its certificate"
+        );
+        let severity = critical_if(manager.status.is_leader);
+        let fix = [ManagerRemedy::SetRootPassphrase];
+        self.add(Kind::RootPassphraseMissing, severity, name, message, fix);
     }
 
     fn certificates(&mut self) {

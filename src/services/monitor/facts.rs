@@ -32,6 +32,8 @@ pub(super) struct Manager {
     pub disk_free_bytes: Option<u64>,
     pub node_certificate: Option<Validity>,
     pub root_certificate: Option<Validity>,
+    /// Whether the root CA key is encrypted with a passphrase that this manager does not have.
+    pub lacks_root_passphrase: bool,
     /// The address usage of each network, which only the leader knows.
     pub networks: Vec<NetworkUsage>,
     pub services_sharing_addresses: Vec<String>,
@@ -52,6 +54,7 @@ impl From<ManagerFacts> for Manager {
             disk_free_bytes: facts.disk_free_bytes,
             node_certificate: facts.node_certificate,
             root_certificate: facts.root_certificate,
+            lacks_root_passphrase: facts.lacks_root_passphrase,
             networks: facts.networks,
             services_sharing_addresses: facts.services_sharing_addresses,
             host: facts.host.unwrap_or_default(),

@@ -66,6 +66,10 @@ pub(super) enum Kind {
     /// Critical. This manager cannot read its store.
     #[strum(serialize = "manager_unhealthy")]
     StoreUnreadable,
+    /// Warning, or critical on the leader. A manager lacks the passphrase of the root CA key, so no
+    /// node can join or renew its certificate while that manager leads.
+    #[strum(serialize = "manager_unhealthy")]
+    RootPassphraseMissing,
     /// Warning, or critical if no write can succeed. A voter responds, but has stored none of the
     /// entries that it lacks for 30 seconds.
     FollowerLag,
@@ -271,6 +275,7 @@ mod tests {
             }
             Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
+            Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => NoCommand("it depends on the Engine's error"),
             Kind::PluginBypassed => NoCommand("the operator chooses the users' roles"),

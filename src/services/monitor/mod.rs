@@ -49,6 +49,7 @@ use crate::api::{network, time};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::{claimed_subject, connect_manager};
 use crate::services::controllers::allocator::Allocator;
+use crate::services::model::cluster::default_cluster;
 use crate::services::model::restore::host::OldHosts;
 use crate::services::rpc::admin::AdminService;
 use crate::services::rpc::dispatcher::Dispatcher;
@@ -284,6 +285,7 @@ impl FactSources {
                 not_after: root.not_after,
             }),
             networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
+            lacks_root_passphrase: self.lacks_root_passphrase(),
             host: None,
             old_hosts: self.old_hosts.callers(),
             missing_plugins: BTreeMap::new(),
@@ -292,6 +294,22 @@ impl FactSources {
                 .allocator
                 .services_sharing_addresses(&self.admin.store),
         }
+    }
+
+    /// Returns true if this manager cannot decrypt the key with which it would sign certificates as
+    /// the leader. Like the CA, it rereads the passphrase files before it gives up.
+    fn lacks_root_passphrase(&self) -> bool {
+        // A read error is ignored here, because the workload scan reports it.
+        let Ok(Some(cluster)) = self.admin.store.view(default_cluster) else {
+            return false;
+        };
+
+        let root = cluster.root_ca();
+        let signing_key = match &root.root_rotation {
+            Some(rotation) => &rotation.ca_key,
+            None => &root.ca_key,
+        };
+        self.security.ca_passphrases().open(signing_key).is_err()
     }
 
     /// Looks up the drivers in use. Blocks on disk I/O and on the Engine.

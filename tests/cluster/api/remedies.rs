@@ -21,6 +21,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, recipe, wait_for};
+use crate::recovery::mistakes::set_join_flags;
 
 const HOUR_SECS: i64 = 3600;
 
@@ -90,6 +91,31 @@ fn cluster_without_affinity(view: &ReadTx) -> Target {
 fn wait_running(node: &Swarmd, count: usize) {
     let sample = format!("swarm_manager_tasks_total{{state=\"running\"}} {count}\n");
     wait_metric(node, &sample);
+}
+
+#[test]
+fn manager_without_the_root_passphrase_is_reported_until_it_has_it() {
+    let mut leader = Swarmd::prepare(&[]);
+    leader
+        .env
+        .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
+    leader.start_and_wait_ready();
+
+    let mut follower = Swarmd::prepare(&[]);
+    let file = follower.dir.path().join("passphrase");
+    std::fs::write(&file, "").unwrap();
+    follower.env.push((
+        "SWARM_ROOT_CA_PASSPHRASE_FILE".into(),
+        file.display().to_string(),
+    ));
+    set_join_flags(&mut follower, &leader, "manager");
+    follower.start_and_wait_ready();
+
+    let findings = wait_findings(&leader, EXIT_WARNING, &["manager_unhealthy"]);
+    assert_contains(&findings[0].to_string(), "lacks the passphrase");
+
+    std::fs::write(&file, "secret").unwrap();
+    wait_no_findings(&leader);
 }
 
 #[test]

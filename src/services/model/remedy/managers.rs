@@ -181,6 +181,11 @@ pub enum ManagerRemedy {
     RenewOffline,
     #[strum(to_string = "`swarmctl ca rotate`")]
     RotateRoot,
+    #[strum(
+        to_string = "in /etc/default/swarmd there, set SWARM_ROOT_CA_PASSPHRASE_FILE to a file \
+                     with the cluster's passphrase, then run `systemctl reload swarmd`"
+    )]
+    SetRootPassphrase,
     #[strum(to_string = "finish the migration with `swarmctl migrate`")]
     FinishMigration,
     #[strum(to_string = "upgrade the package `swarmd` there")]
