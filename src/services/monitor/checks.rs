@@ -1044,12 +1044,14 @@ impl Checks<'_> {
                 "node {name} has run at {original} and at {copy}, so its disk was copied; only \
                  {original} gets tasks"
             );
-            let fix = [
-                Remedy::RejoinCopy {
-                    addr: copy.to_string(),
-                },
-                Remedy::KeepCopy,
-            ];
+
+            // The copy of a manager has no running `swarmd` that could serve `docker swarm leave`.
+            let addr = copy.clone();
+            let fix = if node.is_manager {
+                vec![Remedy::from(ManagerRemedy::TurnOffCopy { addr })]
+            } else {
+                vec![Remedy::RejoinCopy { addr }, Remedy::KeepCopy]
+            };
             self.add(Kind::NodeCopied, Warning, name, message, fix);
         }
     }

@@ -73,6 +73,11 @@ pub enum ManagerRemedy {
                      {rejoin}"
     )]
     AskOtherSide { rejoin: Rejoin },
+    #[strum(
+        to_string = "turn off the host at {addr}; a copy of a manager cannot join, so add a newly \
+                     installed host instead"
+    )]
+    TurnOffCopy { addr: String },
     #[strum(to_string = "run `systemctl start {unit}` there")]
     Start { unit: &'static str },
     #[strum(to_string = "run `systemctl start {unit}` there, then `{cli} unlock`")]

@@ -159,6 +159,11 @@ impl DispatcherApi for Dispatcher {
                     });
                     let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
                 }
+                // An Engine that has had a session since its start is the original, and has merely
+                // picked the wrong manager.
+                if request.session_id.is_empty() {
+                    active.detect_copy(&caller, path.manager_id);
+                }
                 return Ok(Response::new(
                     session::redirect(&active, &caller, &path, request.session_id).await,
                 ));

@@ -300,8 +300,13 @@ pub(crate) struct Registration {
     description: Option<NodeDescription>,
     /// Whether `description` had to be truncated.
     is_truncated: bool,
-    /// The caller's host, if known.
+    /// The address to store for the node, if known.
     host: Option<String>,
+    /// The host from which the call came, which tells a node from its copy. It differs from `host`
+    /// if a manager's Engine calls from another address than its manager advertises.
+    source: Option<String>,
+    /// Whether the caller is a paired Engine that is known to be on the host of its manager.
+    is_beside_manager: bool,
     /// The node ID of the follower that forwarded the request, if any.
     forwarder: Option<String>,
 }
@@ -316,16 +321,25 @@ impl Registration {
         mut description: Option<NodeDescription>,
         managers: &[WeightedPeer],
     ) -> Registration {
-        let host = manager_id
-            .and_then(|id| advertised_host(id, managers))
-            .or_else(|| Some(caller.remote_addr?.ip().to_canonical().to_string()))
-            .or_else(|| advertised_host(&caller.node_id, managers));
+        let remote_ip = caller.remote_addr.map(|addr| addr.ip().to_canonical());
+        let remote_host = remote_ip.map(|ip| ip.to_string());
+        let manager_host = manager_id.and_then(|id| advertised_host(id, managers));
+        let is_beside_manager = manager_host.is_some()
+            && (remote_ip.is_none_or(|ip| ip.is_loopback()) || remote_host == manager_host);
+
+        let source = if is_beside_manager {
+            manager_host.clone()
+        } else {
+            remote_host.or_else(|| advertised_host(&caller.node_id, managers))
+        };
         Registration {
             node_id: caller.node_id.clone(),
             session_id,
             is_truncated: description.as_mut().is_some_and(truncate_description),
             description,
-            host,
+            host: manager_host.or_else(|| source.clone()),
+            source,
+            is_beside_manager,
             forwarder: caller.forwarded_by.clone(),
         }
     }
@@ -407,15 +421,35 @@ impl ActiveTerm {
         Ok(session)
     }
 
+    /// Checks whether an Engine that autolock turns away is a copy, so that doctor can report it.
+    pub(super) fn detect_copy(&self, caller: &Caller, manager_id: &str) {
+        let registration = Registration::new(
+            caller,
+            Some(manager_id),
+            String::new(),
+            None,
+            &self.managers.borrow(),
+        );
+
+        // The caller gets no session, whatever the verdict is.
+        let _ = self.refuse_second_host(&mut self.registry.lock(), &registration);
+    }
+
     /// Fails if another host holds the node's identity.
     fn refuse_second_host(
         &self,
         registry: &mut Registry,
         registration: &Registration,
     ) -> Result<(), DispatcherError> {
-        let (node_id, Some(host)) = (registration.node_id.as_str(), &registration.host) else {
+        let node_id = registration.node_id.as_str();
+        let Some(host) = &registration.source else {
             return Ok(());
         };
+        if registration.is_beside_manager {
+            registry.confirm_original(node_id, host);
+            return Ok(());
+        }
+
         match registry.judge_caller(node_id, host, Instant::now()) {
             Verdict::Admit => Ok(()),
             Verdict::Wait => {
@@ -485,7 +519,7 @@ impl ActiveTerm {
             }
             registry.record_request_if_latest(node_id, request_number)?;
             let (session, was_late_or_down) =
-                registry.register(node_id, registration.host.clone(), deadline);
+                registry.register(node_id, registration.source.clone(), deadline);
             if registration.session_id.is_empty() {
                 registry.record_agent_start(node_id, time::now());
             }

@@ -4,6 +4,9 @@
 //! session misses its next heartbeat, and the caller is admitted. If the heartbeats go on, the
 //! caller is a copy. Only the original is then served, also after a reboot or a leadership change,
 //! until the copy has stopped calling: it would run the node's tasks again, on outdated volumes.
+//!
+//! For the Engine of a manager, the order of the calls does not matter. A copied manager refuses to
+//! start, so the Engine on the host of the running manager is always the original.
 
 use std::fmt;
 use std::time::Duration;
@@ -102,6 +105,17 @@ impl Claims {
     pub(super) fn forget_silent_rival(&mut self, now: Instant) -> bool {
         let rival = self.rival.take_if(|(_, at)| now >= *at + FORGET_AFTER);
         matches!(rival, Some((Rival::Copy(_), _)))
+    }
+
+    /// Records that the original is known to be at `host`. An earlier verdict for another host, which
+    /// had only been the first to call, is dropped.
+    pub(super) fn confirm_original(&mut self, host: &str) {
+        if self
+            .duplicate()
+            .is_some_and(|duplicate| duplicate.original != host)
+        {
+            self.rival = None;
+        }
     }
 
     /// Judges a caller at `host`. `is_live` is whether the node has a session that seems healthy.

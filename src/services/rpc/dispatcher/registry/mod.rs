@@ -192,6 +192,13 @@ impl Registry {
         }
     }
 
+    /// Records that the node is known to be at `host`, whichever host has its session.
+    pub(crate) fn confirm_original(&mut self, node_id: &str, host: &str) {
+        if let Some(entry) = self.entries.get_mut(node_id) {
+            entry.claims.confirm_original(host);
+        }
+    }
+
     pub(crate) fn duplicate(&self, node_id: &str) -> Option<Duplicate> {
         self.entries.get(node_id)?.claims.duplicate().cloned()
     }
