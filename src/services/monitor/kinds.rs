@@ -196,8 +196,9 @@ pub(super) enum Kind {
     /// manager would ignore that.
     LabelsIgnored,
     /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
-    /// five minutes. A service that exits with code 0 and has a restart delay of a minute or more
-    /// counts as periodic instead.
+    /// a minute. If the last one ran for over 30 s, it must run twice as long, up to five minutes.
+    /// A service that exits with code 0 and has a restart delay of a minute or more counts as
+    /// periodic instead.
     CrashLoop,
     /// Warning. The restart policy leaves a failed or lost task of a service or job down, and the
     /// service has not changed for 30 s.

@@ -714,8 +714,8 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
         stored = store.update(|tx| tx.update(task)).await.unwrap();
     }
     assert_eq!(
-        // A task counts as stable once it has run for five minutes.
-        [now, now + 300].map(findings_at),
+        // A task counts as stable once it has run for a minute.
+        [now + 59, now + 60].map(findings_at),
         ["warning crash_loop", ""]
     );
 

@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use prost_types::Timestamp;
@@ -20,12 +21,13 @@ use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Network, Node, NodeRole, Service};
+use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{naming, pair};
 use crate::services::model::budget;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
 use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{Nodes, Progress, TaskScan, earlier_replicas};
 use crate::services::model::remedy::{NodeNames, Remedy};
 use crate::services::model::rollout::dependencies::{self, Ignored};
@@ -46,6 +48,9 @@ const FULL_SCAN_TASKS_MAX: u64 = 10_000;
 
 /// Maximum number of waits that are kept for a service.
 const WAITS_MAX: usize = 10;
+
+/// The shortest run that ends the report of a crash loop.
+const RECOVERY_TIME_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct WorkloadFacts {
@@ -343,6 +348,28 @@ fn service_facts(
             nanos: 0,
         };
         facts.scan = TaskScan::read(view, service, nodes, facts.progress, STABLE_AFTER, now)?;
+
+        // The first scan has found how long the failed tasks ran. If they failed quickly, a task
+        // that still runs has recovered sooner, but another slot may still be crashing.
+        if let Some((task, _)) = &facts.scan.restarting
+            && task::observed_state(task) == RUNNING
+        {
+            let stable_after = recovery_time(facts.scan.last_exit.as_deref());
+            let scan = TaskScan::read(view, service, nodes, facts.progress, stable_after, now)?;
+            facts.scan.restarting = scan.restarting;
+        }
     }
     Ok(facts)
+}
+
+/// Returns the time for which a task must run until its crash loop is no longer reported.
+///
+/// A web server that exited at once while its database was down has recovered after a minute. A
+/// program that crashes every two minutes has not, so a task must also clearly outlast the task that
+/// exited last.
+fn recovery_time(last_exit: Option<&Task>) -> Duration {
+    let last_run = last_exit.map_or(Duration::ZERO, TaskFacts::longest_run);
+    last_run
+        .saturating_mul(2)
+        .clamp(RECOVERY_TIME_MIN, STABLE_AFTER)
 }
