@@ -112,6 +112,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     Some(Response::Report(PeerReport {
         addr: addr.to_owned(),
         epoch: peer.epoch.unwrap_or_default(),
+        is_same_node: peer.node_id == security.current().node_id(),
         raft_id: peer.raft_id,
         last: LogPosition {
             index: peer.last_index,

@@ -150,6 +150,7 @@ impl PeerMonitor {
                 addr: peer.addr.clone(),
                 epoch: peer.epoch.id,
                 last_write_unix_s: peer.last_write_unix_s,
+                is_same_node: peer.is_same_node,
                 keep_reason: KeepReason::Unknown.into(),
                 ..SplitBrainPeer::default()
             };
@@ -169,8 +170,11 @@ impl PeerMonitor {
                 addr: successor.addr.clone(),
                 epoch: successor.epoch,
                 last_write_unix_s: successor.last_write_unix_s,
+                is_same_node: successor.is_same_node,
+                keep: true,
+                keep_reason: KeepReason::Recovered.into(),
                 unreachable: true,
-                ..SplitBrainPeer::default()
+                left_behind: false,
             });
         }
         others
@@ -179,11 +183,12 @@ impl PeerMonitor {
     fn update_alarm(&self, peers: &[PeerReport], round: u64) {
         let other_epoch_peers = self.other_epoch_peers(peers);
         let previous = self.directory.split_brain();
+        let can_rejoin = other_epoch_peers.iter().all(|peer| !peer.is_same_node);
         for peer in &other_epoch_peers {
             let is_new = previous.iter().all(|known| known.addr != peer.addr);
             if is_new || round.is_multiple_of(ALARM_LOG_ROUNDS) {
                 let fenced = self.member.is_fenced();
-                let remedy = if fenced && !peer.left_behind {
+                let remedy = if fenced && can_rejoin && !peer.left_behind {
                     Remedy::Rejoin(Some(&peer.addr)).advice(self.state_dir.path())
                 } else {
                     "run `swarmctl cluster status`".to_owned()

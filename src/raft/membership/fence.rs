@@ -27,6 +27,9 @@ pub(crate) struct Successor {
     pub addr: String,
     pub epoch: u64,
     pub last_write_unix_s: Option<i64>,
+    /// Whether it has the fenced manager's node ID. Versions before 0.7 did not store this.
+    #[serde(default)]
+    pub is_same_node: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,6 +147,7 @@ impl Fence {
                 addr: peer.addr.clone(),
                 epoch: peer.epoch.id,
                 last_write_unix_s: peer.last_write_unix_s,
+                is_same_node: peer.is_same_node,
             });
         }
     }

@@ -65,6 +65,8 @@ pub(crate) struct PeerReport {
     pub epoch: Epoch,
     /// The peer's raft ID, or 0 if it denied the probe.
     pub raft_id: u64,
+    /// Whether the peer has the node ID of the probing manager, as after a restore on another host.
+    pub is_same_node: bool,
     /// The last entry of the peer's log.
     pub last: LogPosition,
     /// The approximate time of that entry, if the peer tells it.

@@ -455,29 +455,67 @@ impl Checks<'_> {
         let others = facts
             .managers()
             .flat_map(|manager| &manager.status.split_brain);
-        let other = others.min_by_key(|other| other.left_behind);
-        let (kind, (cause, fix)) = match other {
-            _ if facts.local.status.fenced => {
-                let successor = other.filter(|other| !other.left_behind);
-                (Kind::Fenced, self.fenced(successor))
-            }
-            None => return,
-            // A manager that was left behind has no part in this side's quorum.
-            Some(SplitBrainPeer {
-                addr,
-                left_behind: true,
-                ..
-            }) => {
-                let message =
-                    format!("split brain: a forced recovery left the manager at {addr} behind");
-                let fix = [ManagerRemedy::RejoinPeer { addr: addr.clone() }];
-                self.add(Kind::PeerLeftBehind, Critical, CLUSTER, message, fix);
-                return;
-            }
-            Some(other) => (Kind::SplitBrain, self.two_sides(other)),
+        let other = others.min_by_key(|other| (!other.is_same_node, other.left_behind));
+
+        let (kind, cause, mut fix) = if facts.local.status.fenced {
+            let mut others = facts
+                .managers()
+                .flat_map(|manager| &manager.status.split_brain);
+            let (cause, fix) = self.fenced(others.find(|other| !other.left_behind));
+            (Kind::Fenced, cause, fix)
+        } else if let Some(other) = other {
+            self.unfenced(other)
+        } else {
+            return;
         };
+
+        // The first remedy is a rejoin, which is refused to a host whose node ID is in use.
+        if let Some(turn_off) = self.same_node_remedy()
+            && let Some(rejoin) = fix.first_mut()
+        {
+            *rejoin = turn_off;
+        }
+
         let message = format!("split brain: {cause}");
-        self.add_obstacle(kind, Critical, CLUSTER, message, fix);
+        if kind == Kind::PeerLeftBehind {
+            // A manager that was left behind has no part in this side's quorum.
+            self.add(kind, Critical, CLUSTER, message, fix);
+        } else {
+            self.add_obstacle(kind, Critical, CLUSTER, message, fix);
+        }
+    }
+
+    /// Names the host to turn off if one node runs on both sides of a split brain, as when a server
+    /// comes back after its backup was restored elsewhere.
+    fn same_node_remedy(&self) -> Option<ManagerRemedy> {
+        let local = &self.facts.local.status;
+        let (status, other) = self.facts.managers().find_map(|Manager { status, .. }| {
+            let other = status.split_brain.iter().find(|peer| peer.is_same_node)?;
+            Some((status, other))
+        })?;
+
+        // A fenced manager needs its own way out, unless it is the host that was replaced.
+        let is_local = status.node_id == local.node_id;
+        if local.fenced && (!is_local || other.left_behind) {
+            return None;
+        }
+
+        let reason = describe_keep_reason(other.keep_reason())?;
+        if !other.keep {
+            return Some(ManagerRemedy::TurnOffSameNode {
+                side: "this side".to_owned(),
+                reason,
+                host: format!("the host at {}", other.addr),
+            });
+        }
+
+        let host = if is_local {
+            "this host".to_owned()
+        } else {
+            format!("host {}", self.facts.node_name(&status.node_id))
+        };
+        let side = format!("the side at {}", other.addr);
+        Some(ManagerRemedy::TurnOffSameNode { side, reason, host })
     }
 
     /// Returns the cause of this manager's fence, and both ways out.
@@ -506,18 +544,23 @@ impl Checks<'_> {
     }
 
     /// Describes a split brain in which this side is not fenced, and names the side to keep.
-    fn two_sides(&self, other: &SplitBrainPeer) -> (String, Vec<ManagerRemedy>) {
-        let (addr, writes) = (&other.addr, self.last_writes(other));
+    fn unfenced(&self, other: &SplitBrainPeer) -> (Kind, String, Vec<ManagerRemedy>) {
+        let addr = other.addr.clone();
+        if other.left_behind {
+            let cause = format!("a forced recovery left the manager at {addr} behind");
+            let fix = ManagerRemedy::RejoinPeer { addr };
+            return (Kind::PeerLeftBehind, cause, vec![fix]);
+        }
+
+        let writes = self.last_writes(other);
         let cause =
             format!("a forced recovery left a separate copy of this cluster at {addr} ({writes})");
-        let (rejoin, addr) = (self.rejoin(Some(addr)), addr.clone());
-        let reason = match other.keep_reason() {
-            KeepReason::Original => "the other is a backup that was started as a copy",
-            KeepReason::Leader => "only it has a leader",
-            KeepReason::Recovered => "it was recovered from the other",
-            KeepReason::EpochId => "both were recovered, and its epoch ID breaks the tie",
-            KeepReason::Unknown => return (cause, vec![ManagerRemedy::AskOtherSide { rejoin }]),
+        let rejoin = self.rejoin(Some(&addr));
+        let Some(reason) = describe_keep_reason(other.keep_reason()) else {
+            let fix = ManagerRemedy::AskOtherSide { rejoin };
+            return (Kind::SplitBrain, cause, vec![fix]);
         };
+
         let fix = if other.keep {
             ManagerRemedy::KeepOtherSide {
                 addr,
@@ -527,7 +570,7 @@ impl Checks<'_> {
         } else {
             ManagerRemedy::KeepThisSide { addr, reason }
         };
-        (cause, vec![fix])
+        (Kind::SplitBrain, cause, vec![fix])
     }
 
     fn last_writes(&self, other: &SplitBrainPeer) -> String {
@@ -1535,6 +1578,17 @@ fn investigate(service: &str, with: Report, then: Retry) -> [Remedy; 1] {
         with,
         then,
     }]
+}
+
+/// Says why one side of a split brain should be kept, unless the sides cannot be compared.
+fn describe_keep_reason(reason: KeepReason) -> Option<&'static str> {
+    match reason {
+        KeepReason::Original => Some("the other is a backup that was started as a copy"),
+        KeepReason::Leader => Some("only it has a leader"),
+        KeepReason::Recovered => Some("it was recovered from the other"),
+        KeepReason::EpochId => Some("both were recovered, and its epoch ID breaks the tie"),
+        KeepReason::Unknown => None,
+    }
 }
 
 fn critical_if(condition: bool) -> Severity {

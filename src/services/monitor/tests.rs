@@ -190,6 +190,31 @@ fn forced_recovery_is_not_advised_while_the_quorum_may_return() {
 }
 
 #[test]
+fn of_the_fenced_managers_only_the_replaced_host_is_told_to_turn_off() {
+    use crate::api::admin::{KeepReason, SplitBrainPeer};
+
+    for (is_replaced, expected) in [(true, "turn off this host"), (false, "swarm-db rejoin")] {
+        let mut facts = healthy();
+        let mut peer = healthy_peer();
+        for (manager, is_same_node) in [(&mut facts.local, is_replaced), (&mut peer, !is_replaced)]
+        {
+            manager.status.fenced = true;
+            manager.status.split_brain.push(SplitBrainPeer {
+                addr: "10.0.0.9:2377".into(),
+                keep: true,
+                keep_reason: KeepReason::Leader.into(),
+                is_same_node,
+                ..Default::default()
+            });
+        }
+        facts.peers.push(peer);
+
+        let fix = checks::evaluate(&facts).remove(0).fix;
+        assert!(fix.contains(expected), "{fix}");
+    }
+}
+
+#[test]
 fn demotion_is_reported_while_it_would_cost_the_quorum() {
     let deferred = |seconds, is_third_reachable, leader| {
         let mut status = healthy().local.status;

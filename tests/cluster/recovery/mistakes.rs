@@ -520,6 +520,24 @@ fn verify_rejects_what_a_start_rejects() {
 }
 
 #[test]
+fn server_that_returns_after_its_restore_is_to_be_turned_off() {
+    let mut old = Swarmd::start(&[]);
+    let backup = back_up(&old);
+    old.kill();
+
+    let mut new = Swarmd::prepare(&[FORCE]);
+    let restored = swarm_db("restore", &[&backup, &new.state_dir()]);
+    assert!(restored.status.success(), "{}", output_text(&restored));
+    new.start_and_wait_for_socket();
+    wait_status(&new, "1 of 1");
+    old.start_and_wait_for_socket();
+
+    wait_status(&new, &format!("turn off the host at {}", old.remote()));
+    let status = wait_status(&old, "turn off this host");
+    assert!(!status.contains("swarm-db rejoin"), "{status}");
+}
+
+#[test]
 fn backup_commands_name_the_missing_keys() {
     let mut node = Swarmd::prepare(&[]);
     node.env

@@ -78,6 +78,16 @@ pub enum ManagerRemedy {
                      installed host instead"
     )]
     TurnOffCopy { addr: String },
+    #[strum(
+        to_string = "keep {side}, because {reason}; turn off {host}, which cannot rejoin because \
+                     the kept side has a manager with its node ID; keep its disk, which may have \
+                     newer data"
+    )]
+    TurnOffSameNode {
+        side: String,
+        reason: &'static str,
+        host: String,
+    },
     #[strum(to_string = "run `systemctl start {unit}` there")]
     Start { unit: &'static str },
     #[strum(to_string = "run `systemctl start {unit}` there, then `{cli} unlock`")]
