@@ -201,7 +201,7 @@ impl Rehearsal {
         );
         Ok(Rehearsal {
             store,
-            control: control.with_allocator(allocator),
+            control: control.with_allocator(allocator).without_affinity_advice(),
             members: copy.members,
             baseline,
             journal,

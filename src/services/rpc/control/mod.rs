@@ -130,6 +130,8 @@ pub struct ControlService {
     allocator: Allocator,
     plugins: Plugins,
     old_hosts: Arc<OldHosts>,
+    /// Whether the creator of a stateful service is advised to choose a volume affinity.
+    advises_on_affinity: bool,
     ports: service::ports::PortIndex,
     stacks: access::SharedIndex,
     /// The client of the request being served; see [`ControlService::acting_for`].
@@ -149,6 +151,7 @@ impl ControlService {
             allocator: Allocator::default(),
             plugins: Plugins::default(),
             old_hosts: Arc::default(),
+            advises_on_affinity: true,
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
@@ -166,6 +169,14 @@ impl ControlService {
     /// Sets the allocator that reports the address usage of networks.
     pub(crate) fn with_allocator(self, allocator: Allocator) -> ControlService {
         ControlService { allocator, ..self }
+    }
+
+    /// Omits the general advice on volume affinity, which would bury the warnings of a plan.
+    pub(crate) fn without_affinity_advice(self) -> ControlService {
+        ControlService {
+            advises_on_affinity: false,
+            ..self
+        }
     }
 
     /// Sets the plugins among which the driver of a new secret must be.

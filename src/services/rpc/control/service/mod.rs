@@ -62,7 +62,7 @@ impl ControlService {
         };
         let service = self.write(write).await?;
         let message = |service| CreateServiceResponse { service };
-        Ok(warnings::respond(&self.store, service, None, Rollback::None, message).await)
+        Ok(warnings::respond(self, service, None, Rollback::None, message).await)
     }
 
     pub(super) async fn get_service(

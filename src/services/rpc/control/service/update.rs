@@ -93,7 +93,7 @@ impl ControlService {
         };
         let (service, old) = self.write(write).await?;
         let message = |service| UpdateServiceResponse { service };
-        Ok(warnings::respond(&self.store, service, old, rollback, message).await)
+        Ok(warnings::respond(self, service, old, rollback, message).await)
     }
 }
 

@@ -31,7 +31,8 @@ use crate::services::model::volumes::spec::{Affinity, Overlap, Policy, Replica, 
 use crate::services::model::volumes::{pin, stored};
 use crate::services::model::wait::cluster_volumes;
 use crate::services::model::workload::{Goal, Workload};
-use crate::storage::{By, ReadTx, Store, StoreError, StoreObject as _};
+use crate::services::rpc::control::ControlService;
+use crate::storage::{By, ReadTx, StoreError, StoreObject as _};
 
 /// Maximum number of a service's slots that are examined.
 const SLOTS_MAX: usize = 16;
@@ -46,12 +47,13 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Builds the response to a committed write. `old` is the service before an update.
 pub(super) async fn respond<T>(
-    store: &Store,
+    control: &ControlService,
     service: Arc<Service>,
     old: Option<Arc<Service>>,
     rollback: Rollback,
     message: impl FnOnce(Option<Service>) -> T,
 ) -> Response<T> {
+    let store = &control.store;
     let container = service.spec().task().container();
     let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
     if let Some(old) = &old
@@ -84,8 +86,12 @@ pub(super) async fn respond<T>(
         || variables::has_lookups(service.spec().task())
     {
         let (store, service) = (store.clone(), Arc::clone(&service));
-        let read =
-            move || store.view(|view| collect(view, &service, old.as_deref().map(Service::spec)));
+        // Doctor also advises on volume affinity, so that is not repeated with every update.
+        let advises_on_affinity = control.advises_on_affinity && old.is_none();
+        let read = move || {
+            let old = old.as_deref().map(Service::spec);
+            store.view(|view| collect(view, &service, old, advises_on_affinity))
+        };
         match blocking(read).await {
             Ok(found) => texts.extend(found),
             Err(error) => texts.push(format!(
@@ -216,6 +222,7 @@ fn collect(
     view: &ReadTx,
     service: &Service,
     old: Option<&ServiceSpec>,
+    advises_on_affinity: bool,
 ) -> Result<Vec<String>, StoreError> {
     let mut texts = Vec::new();
     for ignored in dependencies::ignored(view, service)? {
@@ -253,7 +260,7 @@ fn collect(
             ));
         }
         let is_unasked = policy.label.is_none() && !replica.names_node();
-        if is_unasked && has_several_nodes(view)? {
+        if advises_on_affinity && is_unasked && has_several_nodes(view)? {
             texts.push(describe_default(name, &volumes, &policy));
         }
     }
