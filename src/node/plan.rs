@@ -24,7 +24,7 @@ use crate::api::admin::{Actor, PlanAction, PlanResult, plan_action};
 use crate::api::ids::new_id;
 use crate::api::roles::Role;
 use crate::docker_api::lifecycle::Lifecycle;
-use crate::docker_api::plan::{self as copy_api, Failures};
+use crate::docker_api::plan::{self as copy_api, DeployLog};
 use crate::docker_api::{Api, Listener, LocalNode, NodeState, Upstream};
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{CertAndKey, Clock, RootCa, SecurityConfig};
@@ -101,16 +101,27 @@ async fn make_plan(
     let action = PlanAction::decode(&setup.action[..]).map_err(failed)?;
     let copy = open_copy(setup, keys).map_err(failed)?;
     let rehearsal = Rehearsal::start(copy).await?;
-    let mut failures = Failures::default();
+
+    let mut log = DeployLog::default();
     if matches!(action.kind, Some(plan_action::Kind::Deploy(_))) {
-        let served = serve_docker_api(setup, rehearsal.control(), command_exited).await;
-        failures = served.map_err(failed)?;
+        log = serve_docker_api(setup, rehearsal.control(), command_exited)
+            .await
+            .map_err(failed)?;
     }
+
     use_virtual_time();
+    let mut report = rehearsal.finish(&action, &log.missing_images).await?;
+
+    // A warning may say how to undo the deploy. The prefix makes clear that there is nothing to undo.
+    for warning in log.warnings {
+        report
+            .warnings
+            .push(format!("after this deploy: {warning}"));
+    }
     Ok(PlanResult {
-        report: Some(rehearsal.finish(&action).await?),
-        failed_lookups: failures.lookups,
-        refused_requests: failures.writes,
+        report: Some(report),
+        failed_lookups: log.failed_lookups,
+        refused_requests: log.refused_writes,
     })
 }
 
@@ -143,7 +154,7 @@ async fn serve_docker_api(
     setup: &Setup,
     mut control: ControlService,
     command_exited: &Notify,
-) -> anyhow::Result<Failures> {
+) -> anyhow::Result<DeployLog> {
     let engine = setup.engine_socket.clone().map(|socket| {
         Upstream::engine(socket)
             .without_starting(setup.engine_unit.clone())
@@ -166,7 +177,7 @@ async fn serve_docker_api(
     });
     let (lifecycle, _) = Lifecycle::channel();
     let api = Api::new(node.subscribe(), lifecycle);
-    let (router, failures) = copy_api::restrict(api.router(engine, None));
+    let (router, log) = copy_api::restrict(api.router(engine.clone(), None), engine);
 
     // The name is new each time, so that a CLI which has outlived its plan cannot write to the next.
     let path = std::path::absolute(setup.files.socket_dir.join(format!("{:.8}", new_id())))?;
@@ -175,7 +186,7 @@ async fn serve_docker_api(
     listener
         .serve_until("plan".to_owned(), router, command_exited.notified())
         .await;
-    Ok(std::mem::take(&mut *failures.lock()))
+    Ok(std::mem::take(&mut *log.lock()))
 }
 
 /// Returns a channel to gRPC services of this process, whose calls are made in the name of `actor`.

@@ -20,6 +20,7 @@ use tower::ServiceExt as _;
 
 use super::{AUTH_HEADER, Upstream, decode, standalone, upstream};
 use crate::api::admin::Scope;
+use crate::api::image_ref::ImageRef;
 use crate::api::roles::Role;
 use crate::api::types::{Volume, VolumePublishStatus};
 use crate::cli::connect::control_socket;
@@ -418,6 +419,35 @@ async fn locked_host_answers_promptly_for_an_engine_that_waits_for_its_manager()
 }
 
 #[tokio::test]
+async fn plan_counts_an_image_as_missing_only_if_registry_and_engine_lack_it() {
+    let mut pair = Pair::start().await;
+    let engine = Router::new().fallback(|request: Request| {
+        std::future::ready(match request.uri().path() {
+            "/images/shop:built/json" => Ok(json(&json!({}))),
+            "/images/shop:typo/json" | "/images/shop:private/json" => {
+                Err(Error::not_found("No such image"))
+            }
+            "/distribution/shop:private/json" => Err(Error::forbidden("denied")),
+            _ => Err(Error::not_found("manifest unknown: manifest unknown")),
+        })
+    });
+    let socket = pair.dir.path().join("images");
+    tokio::spawn(axum::serve(UnixListener::bind(&socket).unwrap(), engine).into_future());
+    let engine = Some(Upstream::engine(socket));
+    let (router, log) = plan::restrict(pair.api.clone().router(engine.clone(), None), engine);
+    pair.router = router;
+
+    for tag in ["built", "private", "typo"] {
+        pair.call(&format!("GET /distribution/shop:{tag}/json"))
+            .await;
+    }
+
+    let log = log.lock();
+    assert_eq!(log.failed_lookups.len(), 3);
+    assert_eq!(log.missing_images, [ImageRef::parse("shop:typo").unwrap()]);
+}
+
+#[tokio::test]
 async fn plan_sends_only_the_reads_of_a_deploy_to_the_engine() {
     let mut pair = Pair::start().await;
     let received = Arc::new(Mutex::new(Vec::new()));
@@ -430,7 +460,8 @@ async fn plan_sends_only_the_reads_of_a_deploy_to_the_engine() {
     let socket = pair.dir.path().join("recorder");
     tokio::spawn(axum::serve(UnixListener::bind(&socket).unwrap(), engine).into_future());
     let engine = Upstream::engine(socket).read_only_for_plan();
-    let (router, failures) = plan::restrict(pair.api.clone().router(Some(engine), None));
+    let router = pair.api.clone().router(Some(engine.clone()), None);
+    let (router, failures) = plan::restrict(router, Some(engine));
     pair.router = router;
 
     let writes = [
@@ -451,9 +482,16 @@ async fn plan_sends_only_the_reads_of_a_deploy_to_the_engine() {
 
     assert_eq!(*received.lock(), [lookup]);
     let failures = failures.lock();
-    assert!(failures.writes[0].error.contains("use the driver overlay"));
-    let refused = failures.writes.iter().map(|write| write.subject.as_str());
+    assert!(
+        failures.refused_writes[0]
+            .error
+            .contains("use the driver overlay")
+    );
+    let refused = failures
+        .refused_writes
+        .iter()
+        .map(|write| write.subject.as_str());
     assert_eq!(Vec::from_iter(refused), writes);
-    assert_eq!(failures.lookups[0].subject, "example.com/shop:42");
-    assert_eq!(failures.lookups[0].error, "unknown to the Engine");
+    assert_eq!(failures.failed_lookups[0].subject, "example.com/shop:42");
+    assert_eq!(failures.failed_lookups[0].error, "unknown to the Engine");
 }

@@ -31,6 +31,14 @@ pub(super) fn describe(
             plan.warnings
                 .push(format!("must look for its data {}", list(moves)));
         }
+
+        let paths = dropped_bind_sources(old.spec().task(), new.spec().task());
+        if !paths.is_empty() {
+            plan.warnings.push(format!(
+                "no longer writes to {}; the files stay there",
+                list(paths)
+            ));
+        }
     }
     let targets = lost_anonymous_volumes(service_id, before, after)?;
     if !targets.is_empty() {
@@ -64,6 +72,19 @@ fn changed_targets(old: &TaskSpec, new: &TaskSpec) -> Vec<String> {
         }
     }
     phrases
+}
+
+/// Returns the host paths to which `old` can write, but `new` cannot. A database whose directory is
+/// renamed or no longer mounted would start empty.
+fn dropped_bind_sources(old: &TaskSpec, new: &TaskSpec) -> BTreeSet<String> {
+    let kept: BTreeSet<&Path> = data_mounts(new)
+        .map(|mount| Path::new(&mount.source))
+        .collect();
+    data_mounts(old)
+        .filter(|mount| mount.r#type() == mount::Type::Bind)
+        .filter(|mount| !kept.contains(Path::new(&mount.source)))
+        .map(|mount| mount.source.clone())
+        .collect()
 }
 
 /// Returns the targets of the anonymous volumes whose tasks no longer serve. Each new task gets an

@@ -43,6 +43,7 @@ use crate::api::admin::plan_action::Kind;
 use crate::api::admin::{
     DrainNodeRequest, NodeDrain, PlanAction, PlanReport, QuorumPlan, RestorePhase, drain_status,
 };
+use crate::api::image_ref::ImageRef;
 use crate::api::types::{Node, Service, Task, node_status};
 use crate::api::{pair, task};
 use crate::identity::SecurityConfig;
@@ -217,15 +218,22 @@ impl Rehearsal {
 
     /// Does the action, unless it is a deploy, whose requests have been sent. Then runs the copy
     /// until it is at rest, which takes minutes unless [time is virtual](use_virtual_time).
+    ///
+    /// The plan fails if the deploy gives a service one of the `missing_images`.
     pub(crate) async fn finish(
         mut self,
         action: &PlanAction,
+        missing_images: &[ImageRef],
     ) -> Result<PlanReport, RehearsalError> {
         let mut tasks = std::mem::take(&mut self.tasks);
-        unless_failed(&mut tasks, self.run(action)).await?
+        unless_failed(&mut tasks, self.run(action, missing_images)).await?
     }
 
-    async fn run(&self, action: &PlanAction) -> Result<PlanReport, RehearsalError> {
+    async fn run(
+        &self,
+        action: &PlanAction,
+        missing_images: &[ImageRef],
+    ) -> Result<PlanReport, RehearsalError> {
         let requested = self.view();
         self.journal.lock().end_requests();
         let mut plan = PlanReport::default();
@@ -240,7 +248,13 @@ impl Rehearsal {
             requested: &requested,
             after: &self.view(),
         };
-        report::complete(&mut plan, states, &journal, action.show_values)?;
+        report::complete(
+            &mut plan,
+            states,
+            &journal,
+            missing_images,
+            action.show_values,
+        )?;
         Ok(plan)
     }
 

@@ -7,6 +7,7 @@ use super::baseline::{Baseline, with_names};
 use super::journal::{Course, Journal, ReplicaKey, serves};
 use super::{changes, data};
 use crate::api::admin::{ObjectPlan, PlanReport, PlanVerb, ServicePlan, UnplacedReplicas};
+use crate::api::image_ref::ImageRef;
 use crate::api::types::{Service, Task, Volume, mount};
 use crate::api::{task, time};
 use crate::services::model::progress::{Nodes, Progress, is_active};
@@ -36,6 +37,7 @@ pub(super) fn complete(
     report: &mut PlanReport,
     states: States<'_>,
     journal: &Journal,
+    missing_images: &[ImageRef],
     show_values: bool,
 ) -> Result<(), StoreError> {
     let comparison = Comparison {
@@ -43,6 +45,7 @@ pub(super) fn complete(
         nodes: Nodes::read(states.after)?,
         waits: Waits::new(states.after, time::now()),
         has_quorum: report.quorum.is_none_or(|quorum| quorum.is_kept),
+        missing_images,
         show_values,
     };
     report.fails = !report.refusal.is_empty() || !comparison.has_quorum;
@@ -89,6 +92,7 @@ struct Comparison<'a> {
     nodes: Nodes,
     waits: Waits<'a>,
     has_quorum: bool,
+    missing_images: &'a [ImageRef],
     show_values: bool,
 }
 
@@ -299,6 +303,22 @@ impl Comparison<'_> {
         Readiness::at(time::now()).awaited_by(after, service, serving, /* is_covered */ true)
     }
 
+    /// Returns true if the deploy gives a service a new image that does not exist. An unchanged
+    /// image may be gone from its registry too, but the service's nodes have already pulled it.
+    fn gets_missing_image(&self, sent: &Service) -> Result<bool, StoreError> {
+        let Some(image) = image_of(sent) else {
+            return Ok(false);
+        };
+        let mut missing_images = self.missing_images.iter();
+        if !missing_images.any(|missing| is_same_image(&image, missing)) {
+            return Ok(false);
+        }
+
+        let old = self.states.baseline.view.get::<Service>(&sent.id)?;
+        let old_image = old.as_deref().and_then(image_of);
+        Ok(!old_image.is_some_and(|old_image| is_same_image(&image, &old_image)))
+    }
+
     /// Says why the spec that a client has sent is not rolled out, if it is not.
     fn failure(&self, id: &str, course: &Course) -> Result<Option<String>, StoreError> {
         let after = self.states.after;
@@ -310,6 +330,12 @@ impl Comparison<'_> {
         };
         if !course.is_requested {
             return Ok(None);
+        }
+        if self.gets_missing_image(&sent)? {
+            let image = &sent.spec().task().container().image;
+            return Ok(Some(format!(
+                "image {image} is neither in its registry nor on this host"
+            )));
         }
         if let Some(wait) = self.waits.of_held(&service)? {
             return with_names(after, &format!("the release command cannot start: {wait}"))
@@ -332,6 +358,22 @@ impl Comparison<'_> {
             None => outcome.to_owned(),
         }))
     }
+}
+
+fn image_of(service: &Service) -> Option<ImageRef> {
+    ImageRef::parse(&service.spec().task().container().image).ok()
+}
+
+/// Compares two images by digest if `image` has one, and otherwise by tag. For example, `shop:41`
+/// matches the `shop:41@sha256:…` that an earlier deploy has stored.
+fn is_same_image(image: &ImageRef, other: &ImageRef) -> bool {
+    if image.domain != other.domain || image.path != other.path {
+        return false;
+    }
+    if image.digest.is_some() {
+        return image.digest == other.digest;
+    }
+    image.tag.as_deref().unwrap_or("latest") == other.tag.as_deref().unwrap_or("latest")
 }
 
 /// Puts the numbers of a plan into words.

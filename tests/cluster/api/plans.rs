@@ -31,6 +31,7 @@ use crate::harness::{
     TIMEOUT, assert_contains, cleanup, eventually, free_port, isolation_available, output_text,
     wait_for,
 };
+use crate::recovery::mistakes::join;
 use crate::security::autolock::enable_autolock;
 
 /// A plan of a deploy, for which the test acts as the Docker CLI. Dropping it cancels the call.
@@ -213,6 +214,38 @@ async fn follower_under_autolock_plans_on_a_current_and_encrypted_copy() {
     assert_eq!(subjects, [image.as_str(), "POST /services/create"]);
     assert_eq!(result.report.unwrap().services[0].name, "needle");
     assert_eq!(objects(follower).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_warns_of_a_second_writer_but_gives_no_advice_on_affinity() {
+    let node = start_with_service(Swarmd::prepare(&[])).await;
+    let database = |name: &str| {
+        let mut spec = service(name);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{ "Type": "volume", "Source": "data", "Target": "/data" }]);
+        spec
+    };
+    let api = &Upstream::manager(node.docker_api_socket());
+    api.post("/services/create", Some(database("db")))
+        .await
+        .unwrap();
+    eventually("both services run", || async move {
+        let tasks = api.get("/tasks").await.unwrap();
+        if (0..2).all(|index: usize| tasks[index]["Status"]["State"] == "running") {
+            return Ok(());
+        }
+        Err(tasks.to_string())
+    })
+    .await;
+
+    // The advice is only ever given in a cluster of several nodes.
+    let _worker = join(&node, "worker");
+    let deploy = Deploy::start(&node).await.unwrap();
+    deploy.create("services", database("renamed")).await;
+
+    let warnings = deploy.finish().await.report.unwrap().warnings;
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert_contains(&warnings[0], "service renamed writes to volume data");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -65,13 +65,12 @@ pub async fn plan_deploy(
             bail!(UNEXPECTED);
         }
     };
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    // A warning may say how to undo the deploy, which would change the real cluster.
-    for line in stderr.lines() {
-        eprintln!("docker would print: {}", sanitize(line));
-    }
+
     session.report_command_exit().await;
-    let result = with_spinner("Planning", session.result()).await?;
+    let result = with_spinner("Planning", session.result()).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    print_docker_messages(&stderr, result.as_ref().ok());
+    let result = result?;
     let mut report = result.report.context(UNEXPECTED)?;
 
     for PlanFailure { subject, error } in &result.failed_lookups {
@@ -103,6 +102,17 @@ pub async fn plan_deploy(
     let order = "docker sends the services in the same order";
     report.assumptions.push(order.to_owned());
     Ok(report)
+}
+
+/// Prints the CLI's warnings and errors, except for those that the report has too.
+fn print_docker_messages(stderr: &str, result: Option<&PlanResult>) {
+    let report = result.and_then(|result| result.report.as_ref());
+    for line in stderr.lines().filter(|line| !line.is_empty()) {
+        let mut reported = report.iter().flat_map(|report| &report.warnings);
+        if !reported.any(|warning| warning.ends_with(line)) {
+            eprintln!("docker would print: {}", sanitize(line));
+        }
+    }
 }
 
 /// An open call. Dropping it ends the plan.

@@ -7,6 +7,7 @@
 //! | `plan lose NODE... [managers=N]` | turns hosts off; the first N hosts count as managers |
 //!
 //! `values=true` shows the values of variables. With `do=false`, the action is only planned.
+//! `unknown-image=IMAGE` names an image that the registry and the manager's Engine lack.
 //!
 //! The truth comes from the containers on the hosts. A plan may differ from it in choices between
 //! equals, such as which of two tasks gets the last free processor. Those follow the random IDs of
@@ -33,6 +34,7 @@ use crate::api::admin::plan_action::Kind;
 use crate::api::admin::{
     DrainNodeRequest, PlanAction, PlanDeploy, PlanLoss, PlanReport, ServicePlan,
 };
+use crate::api::image_ref::ImageRef;
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
 use crate::api::types::{
@@ -63,6 +65,7 @@ struct Case {
     /// The name and the settings of each service of a deploy.
     services: Vec<(String, Vec<Argument>)>,
     members: Vec<MemberView>,
+    missing_images: Vec<ImageRef>,
     /// The log of the cluster before the action.
     entries: Vec<(u64, Vec<u8>)>,
     now: SystemTime,
@@ -98,6 +101,10 @@ pub(super) async fn run_command(
 impl Case {
     fn parse(sim: &Simulation, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Case> {
         let show_values = args.lookup_parse("values")?.unwrap_or(false);
+        let mut missing_images = Vec::new();
+        if let Some(image) = args.lookup_parse::<String>("unknown-image")? {
+            missing_images.push(ImageRef::parse(&image)?);
+        }
         let members = match args.lookup_parse::<usize>("managers")? {
             Some(count) => group::members(&vec![true; count]),
             None => vec![group::member(1, MANAGER_ID, true)],
@@ -136,6 +143,7 @@ impl Case {
             },
             services,
             members,
+            missing_images,
             entries: sim.managers.store.proposer().history(),
             now: time::system_now(),
         })
@@ -172,7 +180,7 @@ impl Case {
         };
         let rehearsal = Rehearsal::start(copy).await?;
         let deployed = self.deploy(&rehearsal.control(), &store).await;
-        let mut report = rehearsal.finish(&self.action).await?;
+        let mut report = rehearsal.finish(&self.action, &self.missing_images).await?;
         if let Err(status) = deployed {
             report.refusal = status.message().to_owned();
         }
