@@ -55,7 +55,15 @@ pub(super) fn complete(
             plan.warnings.insert(0, failure);
             report.fails = true;
         }
-        report.fails |= !plan.unplaced.is_empty();
+
+        // Running with fewer replicas is the expected result of losing a host, and no failure.
+        let is_node_loss = report.quorum.is_some();
+        report.fails |= if is_node_loss {
+            stays_down(&plan)
+        } else {
+            !plan.unplaced.is_empty()
+        };
+
         if plan.verb() != PlanVerb::Keep || !plan.effects.is_empty() || !plan.warnings.is_empty() {
             report.services.push(plan);
         } else if course.is_requested {
@@ -420,7 +428,7 @@ fn effects(plan: &ServicePlan, service: &Service, course: &Course) -> Vec<String
     } else if is_disturbed && plan.serving_before > 0 {
         effects.push("down for one restart".to_owned());
     }
-    if plan.serving_after == 0 && plan.serving_before > 0 {
+    if stays_down(plan) {
         effects.push("stays down".to_owned());
     } else if plan.serving_after != plan.serving_before {
         let serving = counted(plan.serving_after, "replica serves", "replicas serve");
@@ -433,6 +441,10 @@ fn effects(plan: &ServicePlan, service: &Service, course: &Course) -> Vec<String
         effects.push("no replica is replaced".to_owned());
     }
     effects
+}
+
+fn stays_down(plan: &ServicePlan) -> bool {
+    plan.serving_before > 0 && plan.serving_after == 0
 }
 
 fn counted(count: u64, singular: &str, plural: &str) -> String {

@@ -26,8 +26,8 @@ Examples:
   swarmctl plan node drain host2
   swarmctl plan node lose
 
-The exit code is 1 if the action would be refused or fail, leave a replica without a place
-or cost the managers their quorum.";
+The exit code is 1 if the action would be refused or fail, or leave a replica without a place.
+For the loss of a node, it is 1 only if a service would stay down or the quorum would be lost.";
 
 /// The longest time for which a plan delays the question before a drain.
 const DRAIN_PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -144,10 +144,11 @@ fn print(format: Format, report: &PlanReport, summary: &str) -> Result<()> {
     if !report.refusal.is_empty() {
         bail!("the command would fail");
     }
-    if report.quorum.is_some_and(|quorum| !quorum.is_kept) {
-        bail!("the managers would lose their quorum");
+    match report.quorum {
+        Some(quorum) if quorum.is_kept => bail!("a service would stay down"),
+        Some(_) => bail!("the managers would lose their quorum"),
+        None => bail!("not every replica would start"),
     }
-    bail!("not every replica would start")
 }
 
 /// The plan for the loss of one node.
