@@ -1,17 +1,20 @@
 //! The cluster before the action, and what was wrong with it.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 
+use crate::api::admin::{MemberStatus, StatusResponse};
 use crate::api::ids::ID_LEN;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::release::is_owned;
 use crate::api::types::{Network, Node, Service, Task, TaskState};
-use crate::api::{pair, task, time};
+use crate::api::{task, time};
 use crate::raft::MemberView;
-use crate::services::model::progress::{Nodes, Progress, TaskScan, is_refused};
+use crate::services::model::progress::{Nodes, is_refused};
 use crate::services::model::rollout;
 use crate::services::model::wait::Waits;
-use crate::services::model::workload::{Workload, monitor_period};
+use crate::services::model::workload::Workload;
+use crate::services::monitor::evaluate_workload;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of problems that are listed.
@@ -27,51 +30,19 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    /// Reads all nodes and services, but only the tasks of jobs and of services that look troubled.
     pub(super) fn read(view: ReadTx, members: &[MemberView]) -> Result<Baseline, StoreError> {
         let nodes = Nodes::read(&view)?;
-        let mut problems = Vec::new();
-        for member in members.iter().filter(|member| !member.reachable) {
-            let node = view.get::<Node>(&member.node_id)?;
-            let name = node.map_or(member.addr.clone(), |node| node_display_name(&node));
-            problems.push(format!("manager {name} is unreachable"));
-        }
-        for node in nodes.iter() {
-            if !task::is_ready(node) && pair::engine_id(node).is_none() {
-                let state = if task::is_down(node) {
-                    "down"
-                } else {
-                    "not connected"
-                };
-                problems.push(format!("node {} is {state}", node_display_name(node)));
-            }
-        }
+        let problems = find_problems(&view, members)?;
 
         let mut unsettled_ids = HashSet::new();
         let waits = Waits::new(&view, time::now());
         for service in view.find::<Service>(By::All)? {
-            if is_owned(&service) {
-                continue;
-            }
-            let progress = Progress::of(&view, &service, &nodes)?;
-            let problem = find_problem(&view, &waits, &service, &nodes, progress)?;
-            if is_unsettled(&view, &waits, &service, &nodes)? {
+            if !is_owned(&service) && is_unsettled(&view, &waits, &service, &nodes)? {
                 unsettled_ids.insert(service.id.clone());
-            }
-            if let Some(problem) = problem {
-                problems.push(format!(
-                    "service {}: {problem}",
-                    service.spec().annotations().name
-                ));
             }
         }
         drop(waits);
 
-        problems.sort();
-        if problems.len() > PROBLEMS_MAX {
-            let omitted = problems.split_off(PROBLEMS_MAX).len();
-            problems.push(format!("and {omitted} more; see `swarmctl doctor`"));
-        }
         Ok(Baseline {
             view,
             nodes,
@@ -113,54 +84,39 @@ fn is_unsettled(
     Ok(false)
 }
 
-/// Says why a service does not match its spec. Never quotes a node's error, which may contain the
-/// values of variables.
-fn find_problem(
-    view: &ReadTx,
-    waits: &Waits<'_>,
-    service: &Service,
-    nodes: &Nodes,
-    progress: Progress,
-) -> Result<Option<String>, StoreError> {
-    let mut parts = Vec::new();
-    if rollout::is_paused(service) {
-        parts.push("its update is paused".to_owned());
-    } else if Workload::of(service).awaits_command() {
-        parts.push("it waits for its release command".to_owned());
-    } else if rollout::is_in_progress(service) {
-        parts.push("an update is in progress".to_owned());
+/// Returns doctor's findings about nodes and services, the critical ones first. The errors of tasks
+/// are left out, because they may contain the values of variables.
+fn find_problems(view: &ReadTx, members: &[MemberView]) -> Result<Vec<String>, StoreError> {
+    let mut status = StatusResponse {
+        // The copy always has a leader, and the checks do not care which member that is.
+        leader_raft_id: 1,
+        ..StatusResponse::default()
+    };
+    for member in members {
+        let node = view.get::<Node>(&member.node_id)?;
+        status.members.push(MemberStatus {
+            raft_id: member.raft_id,
+            node_id: member.node_id.clone(),
+            name: node.map_or(member.node_id.clone(), |node| node_display_name(&node)),
+            addr: member.addr.clone(),
+            learner: member.learner,
+            reachable: member.reachable,
+            ..MemberStatus::default()
+        });
     }
 
-    let Progress {
-        running,
-        desired,
-        active,
-        ..
-    } = progress;
-    let failed = view
-        .task_counts_of_service(&service.id)
-        .observed(TaskState::Failed);
-    if running < desired.max(active) || failed > 0 {
-        let stable_after = monitor_period(service);
-        let scan = TaskScan::read(view, service, nodes, progress, stable_after, time::now())?;
-        if running + scan.succeeded < desired && !task::is_job(service) {
-            parts.push(format!("{running} of {desired} replicas run"));
-        }
-        if let Some((task, _)) = &scan.restarting {
-            parts.push(format!(
-                "task {} is restarting after a failure",
-                short_task_name(task)
-            ));
-        } else if let Some(task) = scan.blocked.or(scan.slow).or(scan.prepared)
-            && let Some(wait) = waits.of(&task)?
-        {
-            parts.push(with_names(view, &wait.describe(1))?);
-        }
+    let mut findings = evaluate_workload(view, status)?;
+    findings.sort_by_cached_key(|finding| (Reverse(finding.severity()), finding.message.clone()));
+
+    let mut problems = Vec::new();
+    for finding in findings.iter().take(PROBLEMS_MAX) {
+        problems.push(with_names(view, &finding.message)?);
     }
-    if parts.is_empty() {
-        return Ok(None);
+    if findings.len() > PROBLEMS_MAX {
+        let omitted = findings.len() - PROBLEMS_MAX;
+        problems.push(format!("and {omitted} more; see `swarmctl doctor`"));
     }
-    Ok(Some(parts.join("; ")))
+    Ok(problems)
 }
 
 /// Replaces the IDs of networks and tasks in a text about a waiting task with their names.

@@ -144,11 +144,31 @@ impl Comparison<'_> {
             plan.unplaced = self.waiting_replicas(&service, &tasks)?;
             plan.unplaced
                 .extend(self.unfilled_replicas(old.as_deref(), &service, progress)?);
-            plan.effects = effects(&plan, &service, course);
+            if !self.is_unaffected(&plan, old.as_deref(), &service, course) {
+                plan.effects = effects(&plan, &service, course);
+            }
             plan.warnings = self.warnings(&plan, &service, progress)?;
         }
         data::describe(&mut plan, id, &baseline.view, after)?;
         Ok(plan)
+    }
+
+    /// Returns true if a service was sent unchanged, and its tasks have only finished what they had
+    /// begun. For example, a crashing or periodic task that was waiting for its restart starts in
+    /// the copy and keeps running there, but that is no effect of the deploy.
+    fn is_unaffected(
+        &self,
+        plan: &ServicePlan,
+        old: Option<&Service>,
+        service: &Service,
+        course: &Course,
+    ) -> bool {
+        let was_sent_unchanged = course.is_requested && plan.verb() == PlanVerb::Keep;
+        let was_unsettled = self.states.baseline.unsettled_ids.contains(&service.id);
+        let has_run_again =
+            course.has_run_command || old.is_some_and(|old| old.job_status != service.job_status);
+        let is_disturbed = plan.replaced > 0 || plan.fewest_serving < plan.serving_before;
+        was_sent_unchanged && was_unsettled && !has_run_again && !is_disturbed
     }
 
     /// Counts the replicas that had a task, and are now served by a new one.

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::drivers::{VolumeFacts, VolumeFault};
 use super::facts::{Facts, Manager};
 use super::kinds::Kind;
-use super::workload::ServiceFacts;
+use super::workload::{ServiceFacts, WorkloadFacts};
 use crate::api::admin::{
     Fault, Finding, KeepReason, MemberStatus, RestorePhase, SplitBrainPeer, StatusResponse,
     Validity,
@@ -39,6 +39,7 @@ use crate::services::model::workload::{Phase, Workload, phase_message};
 use crate::services::rpc::dispatcher::Duplicate;
 use crate::services::server::proxy::NO_LEADER;
 use crate::storage::dir::files::parent_of;
+use crate::storage::{ReadTx, StoreError};
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
@@ -112,18 +113,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     checks.socket_mounts();
     checks.backup_settings();
     checks.restore();
-    // During a restore no loop acts on the services, so the usual remedies would mislead.
-    if facts.workload.restore.phase() != RestorePhase::Running {
-        return checks;
-    }
-    for service in facts.workload.services.values() {
-        checks.waits(service);
-        checks.data(service);
-        checks.failures(service);
-        checks.rollout(service);
-        checks.schedule(service);
-        checks.dependencies(service);
-    }
+    checks.services();
     checks
 }
 
@@ -137,9 +127,9 @@ pub(crate) struct Problem {
 
 /// Returns the problems of the services in `view` at `now`, in Unix seconds.
 #[cfg(test)]
-pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Problem> {
+pub(crate) fn diagnose_store(view: &ReadTx, now: i64) -> Vec<Problem> {
     let mut facts = Facts {
-        workload: super::WorkloadFacts::read(view, now).unwrap().into(),
+        workload: WorkloadFacts::read(view, now).unwrap().into(),
         ..Facts::default()
     };
     facts.local.status.leader_raft_id = 1;
@@ -151,6 +141,27 @@ pub(crate) fn diagnose_store(view: &crate::storage::ReadTx, now: i64) -> Vec<Pro
 /// Returns the problems that one manager's status reveals, critical ones first.
 pub fn evaluate_status(status: StatusResponse) -> Vec<Finding> {
     Checks::of_group(&status.into()).finish()
+}
+
+/// Returns all problems of the nodes, volumes and services in `view`, and the unreachable managers in
+/// `status`. Notes and advice on the cluster's settings are left out.
+pub(crate) fn evaluate_workload(
+    view: &ReadTx,
+    status: StatusResponse,
+) -> Result<Vec<Finding>, StoreError> {
+    let mut facts = Facts::from(status);
+    facts.workload = WorkloadFacts::read(view, time::now().seconds)?.into();
+
+    let mut checks = Checks::of_members(&facts);
+    checks.nodes();
+    checks.copied_nodes();
+    checks.cluster_volumes();
+    checks.services();
+
+    let findings = checks.problems.into_iter().map(|problem| problem.finding);
+    Ok(findings
+        .filter(|finding| finding.severity() > Note)
+        .collect())
 }
 
 /// Returns the error of a manager that has no leader, with the cause and what to do next.
@@ -1310,6 +1321,24 @@ impl Checks<'_> {
             );
             let fix = [ManagerRemedy::UseViewSocket];
             self.add(Kind::DockerSocket, Note, CLUSTER, message, fix);
+        }
+    }
+
+    /// Runs the checks of each service.
+    fn services(&mut self) {
+        // During a restore no loop acts on the services, so the usual remedies would mislead.
+        let workload = &self.facts.workload;
+        if workload.restore.phase() != RestorePhase::Running {
+            return;
+        }
+
+        for service in workload.services.values() {
+            self.waits(service);
+            self.data(service);
+            self.failures(service);
+            self.rollout(service);
+            self.schedule(service);
+            self.dependencies(service);
         }
     }
 

@@ -57,9 +57,9 @@ use crate::storage::dir::state_dir;
 use crate::storage::{By, StoreError};
 use cache::Cache;
 pub use checks::evaluate_status;
-pub(crate) use checks::explain_no_leader;
 #[cfg(test)]
 pub(crate) use checks::{Problem, diagnose_store};
+pub(crate) use checks::{evaluate_workload, explain_no_leader};
 use facts::Facts;
 use notify::Notifier;
 #[cfg(test)]
