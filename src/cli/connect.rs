@@ -26,7 +26,10 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
     if let Err(error) = UnixStream::connect(path).await {
         let remedy = match error.kind() {
             ErrorKind::PermissionDenied => {
-                "use sudo, or join the group in swarmd's --control-group"
+                // Plain sudo drops the user's variables, so a plan would misread the stack file.
+                "set control-group in /etc/swarmd/swarmd.toml to one of your groups, such as \
+                 \"docker\", and run `sudo systemctl reload swarmd`; or use sudo -E, which keeps \
+                 the variables that a stack file needs"
             }
             _ => "`systemctl status swarmd` shows whether this node is a running manager",
         };

@@ -324,7 +324,7 @@ advice() {
     prints "swarmctl service explain typo" fails swarmctl doctor
 
     step "a user without access is told how to get it"
-    says "use sudo" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
+    says "use sudo -E" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
 
     step "a corrupt database is named, with the remedy"
     systemctl stop swarmd

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -389,4 +389,24 @@ async fn control_group_can_plan_after_an_upgrade_has_replaced_the_program() {
     let socket_dir = deploy.socket.parent().unwrap().metadata().unwrap();
     assert_eq!(socket_dir.mode() & 0o777, 0o711);
     deploy.finish().await;
+}
+
+#[test]
+fn user_without_access_is_told_how_to_keep_their_variables() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("control");
+    let _listener = UnixListener::bind(&socket).unwrap();
+    fs::set_permissions(&socket, fs::Permissions::from_mode(0o000)).unwrap();
+
+    // Root ignores the mode of a file only as long as it has its capabilities.
+    let mut command = Command::new("setpriv");
+    if rustix::process::geteuid().is_root() {
+        command.args(["--bounding-set=-all", "--inh-caps=-all"]);
+    }
+    command.arg(env!("CARGO_BIN_EXE_swarmctl"));
+    command.args(["plan", "stack", "deploy", "-c", "shop.yml", "shop"]);
+    let output = command.env("SWARM_SOCKET", &socket).output().unwrap();
+
+    assert_contains(&output_text(&output), "set control-group");
+    assert_contains(&output_text(&output), "sudo -E");
 }
