@@ -1,6 +1,6 @@
 //! The child process of a plan, `swarmd run-plan`. `manager::plan` starts and supervises it.
 //!
-//! It opens a checkpoint and runs a rehearsal on it. For a deploy it first serves the Docker API of
+//! It opens a checkpoint and runs the controllers on it. For a deploy it first serves the Docker API of
 //! that copy, until the client's CLI has exited. It writes no log, because its lines would look like
 //! events of the real cluster.
 
@@ -31,7 +31,7 @@ use crate::identity::{CertAndKey, Clock, RootCa, SecurityConfig};
 use crate::manager::plan::failed;
 use crate::manager::plan::files::PlanFiles;
 use crate::manager::plan::pipe::{Member, Reply, Setup, read_frame};
-use crate::manager::rehearsal::{ClusterCopy, Rehearsal, use_virtual_time};
+use crate::manager::plan_runner::{ClusterCopy, PlanRunner, use_virtual_time};
 use crate::services::plugins::Plugins;
 use crate::services::rpc::control::{ControlService, DirectReader};
 use crate::services::server::control_socket::ControlSocket;
@@ -79,7 +79,7 @@ fn read_setup() -> anyhow::Result<(Setup, DekRing)> {
 }
 
 /// Reads the rest of the standard input on a thread. The input ends if the manager dies, and the
-/// thread then removes the files and ends this process, however busy the rehearsal is.
+/// thread then removes the files and ends this process, however busy the plan is.
 fn watch_manager(files: PlanFiles, command_exited: Arc<Notify>) -> io::Result<()> {
     let watch = move || {
         while read_frame(io::stdin()).is_ok() {
@@ -100,17 +100,17 @@ async fn make_plan(
 ) -> Result<PlanResult, Status> {
     let action = PlanAction::decode(&setup.action[..]).map_err(failed)?;
     let copy = open_copy(setup, keys).map_err(failed)?;
-    let rehearsal = Rehearsal::start(copy).await?;
+    let runner = PlanRunner::start(copy).await?;
 
     let mut log = DeployLog::default();
     if matches!(action.kind, Some(plan_action::Kind::Deploy(_))) {
-        log = serve_docker_api(setup, rehearsal.control(), command_exited)
+        log = serve_docker_api(setup, runner.control(), command_exited)
             .await
             .map_err(failed)?;
     }
 
     use_virtual_time();
-    let mut report = rehearsal.finish(&action, &log.missing_images).await?;
+    let mut report = runner.finish(&action, &log.missing_images).await?;
 
     // A warning may say how to undo the deploy. The prefix makes clear that there is nothing to undo.
     for warning in log.warnings {

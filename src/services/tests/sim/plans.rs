@@ -43,7 +43,7 @@ use crate::api::types::{
 };
 use crate::api::{release, stack, task, time};
 use crate::identity::testutil::TestCluster;
-use crate::manager::rehearsal::{ClusterCopy, Rehearsal};
+use crate::manager::plan_runner::{ClusterCopy, PlanRunner};
 use crate::raft::MemberView;
 use crate::services::model::drain::status;
 use crate::services::rpc::control::ControlService;
@@ -165,12 +165,12 @@ impl Case {
                 .build();
             runtime
                 .expect("build the runtime")
-                .block_on(Box::pin(self.rehearse(copy.store(), seed)))
+                .block_on(Box::pin(self.run_on_copy(copy.store(), seed)))
         };
         std::thread::scope(|scope| scope.spawn(run).join().expect("make a plan"))
     }
 
-    async fn rehearse(&self, store: Store, seed: u64) -> Result<PlanReport> {
+    async fn run_on_copy(&self, store: Store, seed: u64) -> Result<PlanReport> {
         let _determinism = Determinism::with_seed(self.now, seed);
         let copy = ClusterCopy {
             store: store.clone(),
@@ -178,9 +178,9 @@ impl Case {
             members: self.members.clone(),
             host_subnets: Vec::new(),
         };
-        let rehearsal = Rehearsal::start(copy).await?;
-        let deployed = self.deploy(&rehearsal.control(), &store).await;
-        let mut report = rehearsal.finish(&self.action, &self.missing_images).await?;
+        let runner = PlanRunner::start(copy).await?;
+        let deployed = self.deploy(&runner.control(), &store).await;
+        let mut report = runner.finish(&self.action, &self.missing_images).await?;
         if let Err(status) = deployed {
             report.refusal = status.message().to_owned();
         }

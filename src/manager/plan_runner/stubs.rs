@@ -1,4 +1,4 @@
-//! The stand-ins for raft and for storage plugins. None of them reaches outside the process.
+//! The stubs for raft and for storage plugins. None of them reaches outside the process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,16 +129,16 @@ impl Group for FixedGroup {
 }
 
 /// A driver of cluster volumes for which every call succeeds at once.
-pub(super) struct ObedientDriver;
+pub(super) struct StubDriver;
 
-impl Connector for ObedientDriver {
+impl Connector for StubDriver {
     fn connect(&self, _driver: &str) -> BoxFuture<'static, Result<Arc<dyn Controller>, CallError>> {
-        let controller: Arc<dyn Controller> = Arc::new(ObedientDriver);
+        let controller: Arc<dyn Controller> = Arc::new(StubDriver);
         Box::pin(async move { Ok(controller) })
     }
 }
 
-impl Controller for ObedientDriver {
+impl Controller for StubDriver {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             creates: true,

@@ -1,9 +1,9 @@
-//! The course of a rehearsal, as far as its end state does not show it.
+//! The events during a plan that its end state does not show, such as a short outage.
 //!
 //! The action *targets* the services that its requests write, and those with a task on its nodes.
 //! It *involves* these, and any other service whose tasks then change, unless they were doing so anyway.
 //! For example, the update of another stack may be under way. It continues in the copy and competes
-//! for room, but the rehearsal neither waits for it nor reports it as an effect of the action.
+//! for room, but the plan neither waits for it nor reports it as an effect of the action.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -44,9 +44,9 @@ pub(super) fn serves(view: &ReadTx, task: &Task) -> Result<bool, StoreError> {
         && view.down_node_ids()?.binary_search(&task.node_id).is_err())
 }
 
-/// The course of one service.
+/// The trace of one service.
 #[derive(Default)]
-pub(super) struct Course {
+pub(super) struct ServiceTrace {
     /// Whether a client has sent its spec, changed or not, or has removed it.
     pub is_requested: bool,
     is_involved: bool,
@@ -61,7 +61,7 @@ pub(super) struct Course {
     pub last_refusal: Option<String>,
 }
 
-impl Course {
+impl ServiceTrace {
     /// Returns the number of replicas that serve now.
     pub(super) fn serving(&self) -> u64 {
         self.serving.len() as u64
@@ -84,7 +84,7 @@ impl Course {
 pub(super) struct Journal {
     baseline: Arc<Baseline>,
     /// By service ID. A service is added when it first changes.
-    courses: BTreeMap<String, Course>,
+    traces: BTreeMap<String, ServiceTrace>,
     /// The changes of networks, secrets and configs, by kind and name.
     objects: BTreeMap<(String, String), PlanVerb>,
     has_client: bool,
@@ -96,7 +96,7 @@ impl Journal {
     pub(super) fn new(baseline: Arc<Baseline>) -> Journal {
         Journal {
             baseline,
-            courses: BTreeMap::new(),
+            traces: BTreeMap::new(),
             objects: BTreeMap::new(),
             has_client: true,
             last_change: (Instant::now(), String::new()),
@@ -114,15 +114,15 @@ impl Journal {
         for task in self.baseline.view.find::<Task>(on_node)? {
             if task::is_runnable(&task) && !task.service_id.is_empty() {
                 let id = owner_id(task.service_annotations()).unwrap_or(&task.service_id);
-                self.course(id)?.is_involved = true;
+                self.trace(id)?.is_involved = true;
             }
         }
         Ok(())
     }
 
     /// Yields the involved services by ID.
-    pub(super) fn involved(&self) -> impl Iterator<Item = (&String, &Course)> {
-        self.courses.iter().filter(|(_, course)| course.is_involved)
+    pub(super) fn involved(&self) -> impl Iterator<Item = (&String, &ServiceTrace)> {
+        self.traces.iter().filter(|(_, trace)| trace.is_involved)
     }
 
     pub(super) fn objects(&self) -> &BTreeMap<(String, String), PlanVerb> {
@@ -164,17 +164,17 @@ impl Journal {
                 .is_some_and(|old| !task::is_terminal(old))
             && self.baseline.view.get::<Task>(&task.id)?.is_none();
         let owner = owner_id(task.service_annotations());
-        let course = self.course(owner.unwrap_or(&task.service_id))?;
+        let trace = self.trace(owner.unwrap_or(&task.service_id))?;
         if owner.is_some() {
-            course.has_run_command |= has_completed;
+            trace.has_run_command |= has_completed;
         } else {
-            course.completions += u64::from(has_completed);
-            course.set_serving(task, change.action != Action::Remove && serves(view, task)?);
+            trace.completions += u64::from(has_completed);
+            trace.set_serving(task, change.action != Action::Remove && serves(view, task)?);
         }
         if is_refused(task) {
-            course.last_refusal = Some(task.status().err.clone());
+            trace.last_refusal = Some(task.status().err.clone());
         }
-        if course.is_involved {
+        if trace.is_involved {
             self.last_change = (Instant::now(), task.service_annotations().name.clone());
         }
         Ok(())
@@ -187,10 +187,10 @@ impl Journal {
         let old = change.old::<Service>();
         let is_request =
             self.has_client && old.is_none_or(|old| old.spec_version != service.spec_version);
-        let course = self.course(&service.id)?;
-        course.is_requested |= is_request;
-        course.is_involved |= is_request;
-        if course.is_involved {
+        let trace = self.trace(&service.id)?;
+        trace.is_requested |= is_request;
+        trace.is_involved |= is_request;
+        if trace.is_involved {
             self.last_change = (Instant::now(), service.spec().annotations().name.clone());
         }
         Ok(())
@@ -201,8 +201,8 @@ impl Journal {
             return Ok(());
         }
         for task in view.find::<Task>(By::NodeId(node.id.clone()))? {
-            if let Some(course) = self.courses.get_mut(&task.service_id) {
-                course.set_serving(&task, false);
+            if let Some(trace) = self.traces.get_mut(&task.service_id) {
+                trace.set_serving(&task, false);
             }
         }
         Ok(())
@@ -226,22 +226,22 @@ impl Journal {
             .or_insert(verb);
     }
 
-    /// Returns the course of a service, which begins with its tasks in the baseline.
-    fn course(&mut self, service_id: &str) -> Result<&mut Course, StoreError> {
-        let entry = match self.courses.entry(service_id.to_owned()) {
+    /// Returns the trace of a service, which begins with its tasks in the baseline.
+    fn trace(&mut self, service_id: &str) -> Result<&mut ServiceTrace, StoreError> {
+        let entry = match self.traces.entry(service_id.to_owned()) {
             Entry::Occupied(entry) => return Ok(entry.into_mut()),
             Entry::Vacant(entry) => entry,
         };
-        let mut course = Course {
+        let mut trace = ServiceTrace {
             is_involved: !self.baseline.unsettled_ids.contains(service_id),
-            ..Course::default()
+            ..ServiceTrace::default()
         };
         let before = &self.baseline.view;
         for task in before.find::<Task>(By::ServiceId(service_id.to_owned()))? {
-            course.set_serving(&task, serves(before, &task)?);
+            trace.set_serving(&task, serves(before, &task)?);
         }
-        course.serving_before = course.serving();
-        course.fewest_serving = course.serving();
-        Ok(entry.insert(course))
+        trace.serving_before = trace.serving();
+        trace.fewest_serving = trace.serving();
+        Ok(entry.insert(trace))
     }
 }

@@ -1,10 +1,10 @@
-//! The report of a rehearsal: the differences between the baseline and the copy at rest.
+//! The report of a plan: the differences between the baseline and the copy at rest.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::baseline::{Baseline, with_names};
-use super::journal::{Course, Journal, ReplicaKey, serves};
+use super::journal::{Journal, ReplicaKey, ServiceTrace, serves};
 use super::{changes, data};
 use crate::api::admin::{ObjectPlan, PlanReport, PlanVerb, ServicePlan, UnplacedReplicas};
 use crate::api::image_ref::ImageRef;
@@ -49,9 +49,9 @@ pub(super) fn complete(
         show_values,
     };
     report.fails = !report.refusal.is_empty() || !comparison.has_quorum;
-    for (id, course) in journal.involved() {
-        let mut plan = comparison.service(id, course)?;
-        if let Some(failure) = comparison.failure(id, course)? {
+    for (id, trace) in journal.involved() {
+        let mut plan = comparison.service(id, trace)?;
+        if let Some(failure) = comparison.failure(id, trace)? {
             plan.warnings.insert(0, failure);
             report.fails = true;
         }
@@ -66,7 +66,7 @@ pub(super) fn complete(
 
         if plan.verb() != PlanVerb::Keep || !plan.effects.is_empty() || !plan.warnings.is_empty() {
             report.services.push(plan);
-        } else if course.is_requested {
+        } else if trace.is_requested {
             report.unchanged_services += 1;
         }
     }
@@ -105,7 +105,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    fn service(&self, id: &str, course: &Course) -> Result<ServicePlan, StoreError> {
+    fn service(&self, id: &str, trace: &ServiceTrace) -> Result<ServicePlan, StoreError> {
         let States {
             baseline,
             requested,
@@ -119,9 +119,9 @@ impl Comparison<'_> {
         };
         let mut plan = ServicePlan {
             name: named.spec().annotations().name.clone(),
-            serving_before: course.serving_before,
-            fewest_serving: course.fewest_serving,
-            serving_after: course.serving(),
+            serving_before: trace.serving_before,
+            fewest_serving: trace.fewest_serving,
+            serving_after: trace.serving(),
             ..ServicePlan::default()
         };
         match (&old, &new) {
@@ -144,8 +144,8 @@ impl Comparison<'_> {
             plan.unplaced = self.waiting_replicas(&service, &tasks)?;
             plan.unplaced
                 .extend(self.unfilled_replicas(old.as_deref(), &service, progress)?);
-            if !self.is_unaffected(&plan, old.as_deref(), &service, course) {
-                plan.effects = effects(&plan, &service, course);
+            if !self.is_unaffected(&plan, old.as_deref(), &service, trace) {
+                plan.effects = effects(&plan, &service, trace);
             }
             plan.warnings = self.warnings(&plan, &service, progress)?;
         }
@@ -161,12 +161,12 @@ impl Comparison<'_> {
         plan: &ServicePlan,
         old: Option<&Service>,
         service: &Service,
-        course: &Course,
+        trace: &ServiceTrace,
     ) -> bool {
-        let was_sent_unchanged = course.is_requested && plan.verb() == PlanVerb::Keep;
+        let was_sent_unchanged = trace.is_requested && plan.verb() == PlanVerb::Keep;
         let was_unsettled = self.states.baseline.unsettled_ids.contains(&service.id);
         let has_run_again =
-            course.has_run_command || old.is_some_and(|old| old.job_status != service.job_status);
+            trace.has_run_command || old.is_some_and(|old| old.job_status != service.job_status);
         let is_disturbed = plan.replaced > 0 || plan.fewest_serving < plan.serving_before;
         was_sent_unchanged && was_unsettled && !has_run_again && !is_disturbed
     }
@@ -319,7 +319,7 @@ impl Comparison<'_> {
 
     /// Returns a dependency without which the service runs once the copy is at rest.
     ///
-    /// The rehearsal need not have shown the wait for it. Its containers stop at once, so a moved
+    /// The plan need not have shown the wait for it. Its containers stop at once, so a moved
     /// replica can start just before its database stops.
     fn missing_dependency(&self, service: &Service) -> Result<Option<Awaited>, StoreError> {
         let after = self.states.after;
@@ -348,7 +348,7 @@ impl Comparison<'_> {
     }
 
     /// Says why the spec that a client has sent is not rolled out, if it is not.
-    fn failure(&self, id: &str, course: &Course) -> Result<Option<String>, StoreError> {
+    fn failure(&self, id: &str, trace: &ServiceTrace) -> Result<Option<String>, StoreError> {
         let after = self.states.after;
         let Some(sent) = self.states.requested.get::<Service>(id)? else {
             return Ok(None);
@@ -356,7 +356,7 @@ impl Comparison<'_> {
         let Some(service) = after.get::<Service>(id)? else {
             return Ok(None);
         };
-        if !course.is_requested {
+        if !trace.is_requested {
             return Ok(None);
         }
         if self.gets_missing_image(&sent)? {
@@ -381,7 +381,7 @@ impl Comparison<'_> {
         } else {
             return Ok(None);
         };
-        Ok(Some(match &course.last_refusal {
+        Ok(Some(match &trace.last_refusal {
             Some(error) => with_names(after, &format!("{outcome}: {error}"))?,
             None => outcome.to_owned(),
         }))
@@ -405,20 +405,20 @@ fn is_same_image(image: &ImageRef, other: &ImageRef) -> bool {
 }
 
 /// Puts the numbers of a plan into words.
-fn effects(plan: &ServicePlan, service: &Service, course: &Course) -> Vec<String> {
+fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<String> {
     let mut effects = Vec::new();
     if task::is_job(service) {
-        if course.completions > 0 {
+        if trace.completions > 0 {
             effects.push(format!(
                 "runs {}",
-                counted(course.completions, "task", "tasks")
+                counted(trace.completions, "task", "tasks")
             ));
         } else if plan.verb() != PlanVerb::Keep && task::schedule(service).is_some() {
             effects.push("waits for its schedule".to_owned());
         }
         return effects;
     }
-    if course.has_run_command {
+    if trace.has_run_command {
         effects.push("the release command runs first".to_owned());
     }
     if plan.verb() == PlanVerb::Create {
@@ -429,7 +429,7 @@ fn effects(plan: &ServicePlan, service: &Service, course: &Course) -> Vec<String
     // The node of an updated replica is often a choice between equals, so only a move is named.
     let is_single_restart =
         plan.serving_before == 1 && plan.fewest_serving == 0 && plan.replaced == 1;
-    if plan.verb() == PlanVerb::Keep && plan.moved > 0 && !course.is_requested {
+    if plan.verb() == PlanVerb::Keep && plan.moved > 0 && !trace.is_requested {
         effects.push(counted(plan.moved, "replica moves", "replicas move"));
     } else if plan.replaced > 0 && !is_single_restart {
         effects.push(counted(

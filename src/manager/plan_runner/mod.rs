@@ -1,8 +1,8 @@
-//! The rehearsal of an action on a copy of the cluster, from which `swarmctl plan` gets its report.
+//! The runner of a plan, which does an action to a copy of the cluster and reports its effects.
 //!
-//! A rehearsal has no rules of its own. The real Control service and the real
+//! A plan has no rules of its own. The real Control service and the real
 //! [controllers](super::wiring::task_controllers) run on the copy. Only their surroundings are
-//! replaced: [`stand_ins`] take the place of raft and of the storage plugins, and the [`nodes`] do
+//! replaced: [`stubs`] take the place of raft and of the storage plugins, and the [`nodes`] do
 //! what they are told without running anything.
 //!
 //! The [`baseline`] notes what was wrong before the action. The [`journal`] then sees every commit,
@@ -22,7 +22,7 @@ mod data;
 mod journal;
 mod nodes;
 mod report;
-mod stand_ins;
+mod stubs;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,8 +68,8 @@ use crate::storage::{
 };
 use baseline::Baseline;
 use journal::Journal;
-use nodes::ObedientNodes;
-use stand_ins::{FixedGroup, LocalProposer, ObedientDriver, RAFT_TERM};
+use nodes::SimulatedNodes;
+use stubs::{FixedGroup, LocalProposer, RAFT_TERM, StubDriver};
 
 /// Longer than every fixed wait of the controllers. The longest is that of a restart for its
 /// dependencies, which takes two minutes.
@@ -83,9 +83,9 @@ const DURATION_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// virtual clock.
 const COMMIT_TIME: Duration = Duration::from_millis(1);
 
-/// The reason why a rehearsal has no report.
+/// The reason why a plan has no report.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RehearsalError {
+pub(crate) enum PlanError {
     #[error("cannot make a plan: {}", restore::PAUSED)]
     Paused,
     #[error("cannot make a plan: the action is unknown to this manager; upgrade it")]
@@ -97,29 +97,29 @@ pub(crate) enum RehearsalError {
          changing after {days} days; check its update delay",
         days = DURATION_MAX.as_secs() / 86_400
     )]
-    Restless(String),
+    NotConverging(String),
     #[error("cannot make a plan: the copy of the cluster has failed: {0}")]
     Store(#[from] StoreError),
     #[error("cannot make a plan: the copy of the cluster has failed: {0:#}")]
     Failed(anyhow::Error),
 }
 
-impl From<RehearsalError> for Status {
-    fn from(error: RehearsalError) -> Status {
+impl From<PlanError> for Status {
+    fn from(error: PlanError) -> Status {
         let message = error.to_string();
         match error {
-            RehearsalError::Paused => Status::failed_precondition(message),
-            RehearsalError::UnknownAction => Status::invalid_argument(message),
-            RehearsalError::UnknownNode(_) => Status::not_found(message),
-            RehearsalError::Restless(_) => Status::deadline_exceeded(message),
-            RehearsalError::Store(_) | RehearsalError::Failed(_) => Status::internal(message),
+            PlanError::Paused => Status::failed_precondition(message),
+            PlanError::UnknownAction => Status::invalid_argument(message),
+            PlanError::UnknownNode(_) => Status::not_found(message),
+            PlanError::NotConverging(_) => Status::deadline_exceeded(message),
+            PlanError::Store(_) | PlanError::Failed(_) => Status::internal(message),
         }
     }
 }
 
 /// The state of a cluster, detached from its managers and nodes.
 pub(crate) struct ClusterCopy {
-    /// A store on a checkpoint, without a proposer. The rehearsal writes to it.
+    /// A store on a checkpoint, without a proposer. The plan writes to it.
     pub store: Store,
     /// Any credentials. The Control service needs some, but connects to nothing.
     pub security: Arc<SecurityConfig>,
@@ -140,7 +140,7 @@ pub(crate) fn use_virtual_time() {
 }
 
 /// A copy of a cluster with its controllers, which run until their runtime is dropped.
-pub(crate) struct Rehearsal {
+pub(crate) struct PlanRunner {
     store: Store,
     control: ControlService,
     members: Vec<MemberView>,
@@ -152,13 +152,13 @@ pub(crate) struct Rehearsal {
     tasks: JoinSet<anyhow::Result<()>>,
 }
 
-impl Rehearsal {
+impl PlanRunner {
     /// Starts the controllers, and waits until they have loaded.
-    pub(crate) async fn start(copy: ClusterCopy) -> Result<Rehearsal, RehearsalError> {
+    pub(crate) async fn start(copy: ClusterCopy) -> Result<PlanRunner, PlanError> {
         let store = copy.store;
         let (view, events) = store.view_and_watch(&[Interest::All], ReadTx::clone);
         if restore::phase(&view)? != RestorePhase::Running {
-            return Err(RehearsalError::Paused);
+            return Err(PlanError::Paused);
         }
         let term = Term {
             raft_term: RAFT_TERM,
@@ -178,11 +178,11 @@ impl Rehearsal {
         let mut services = task_controllers(
             allocator.clone(),
             SchedulerView::default(),
-            Arc::new(ObedientDriver),
+            Arc::new(StubDriver),
             Schedules::Ignore,
         );
         services.extend(late_task_controllers());
-        services.push(control_loop(|_| ObedientNodes::default()));
+        services.push(control_loop(|_| SimulatedNodes::default()));
         services.push(Arc::new(LoadSignal(loaded.clone())));
         let end_term = term.cancel.clone();
         tasks.spawn(async move {
@@ -200,7 +200,7 @@ impl Rehearsal {
             group,
             ControlOptions::default(),
         );
-        Ok(Rehearsal {
+        Ok(PlanRunner {
             store,
             control: control.with_allocator(allocator).without_affinity_advice(),
             members: copy.members,
@@ -224,7 +224,7 @@ impl Rehearsal {
         mut self,
         action: &PlanAction,
         missing_images: &[ImageRef],
-    ) -> Result<PlanReport, RehearsalError> {
+    ) -> Result<PlanReport, PlanError> {
         let mut tasks = std::mem::take(&mut self.tasks);
         unless_failed(&mut tasks, self.run(action, missing_images)).await?
     }
@@ -233,11 +233,11 @@ impl Rehearsal {
         &self,
         action: &PlanAction,
         missing_images: &[ImageRef],
-    ) -> Result<PlanReport, RehearsalError> {
+    ) -> Result<PlanReport, PlanError> {
         let requested = self.view();
         self.journal.lock().end_requests();
         let mut plan = PlanReport::default();
-        match action.kind.as_ref().ok_or(RehearsalError::UnknownAction)? {
+        match action.kind.as_ref().ok_or(PlanError::UnknownAction)? {
             Kind::Deploy(_) => self.wait_for_rest().await?,
             Kind::Drain(request) => plan.refusal = self.drain(request).await?.unwrap_or_default(),
             Kind::Lose(loss) => plan.quorum = Some(self.lose(&loss.node_ids).await?),
@@ -262,16 +262,16 @@ impl Rehearsal {
         self.store.view(ReadTx::clone)
     }
 
-    fn node(&self, id: &str) -> Result<Arc<Node>, RehearsalError> {
+    fn node(&self, id: &str) -> Result<Arc<Node>, PlanError> {
         let node = self.view().get::<Node>(id)?;
-        node.ok_or_else(|| RehearsalError::UnknownNode(id.to_owned()))
+        node.ok_or_else(|| PlanError::UnknownNode(id.to_owned()))
     }
 
     /// Drains a node. Returns the reason if the drain is refused, fails or does not end.
     ///
     /// Unlike `swarmctl node drain`, this does not repeat a refused request. A replica that keeps
     /// crashing would recover in the copy, and the plan would promise a drain that never begins.
-    async fn drain(&self, request: &DrainNodeRequest) -> Result<Option<String>, RehearsalError> {
+    async fn drain(&self, request: &DrainNodeRequest) -> Result<Option<String>, PlanError> {
         let node = self.node(&request.node_id)?;
         let request = Request::new(DrainNodeRequest {
             dry_run: false,
@@ -299,7 +299,7 @@ impl Rehearsal {
     }
 
     /// Marks the nodes of some hosts as down, as the dispatcher does once they have fallen silent.
-    async fn lose(&self, node_ids: &[String]) -> Result<QuorumPlan, RehearsalError> {
+    async fn lose(&self, node_ids: &[String]) -> Result<QuorumPlan, PlanError> {
         let mut lost_ids = BTreeSet::new();
         for id in node_ids {
             let node = self.node(id)?;
@@ -326,12 +326,12 @@ impl Rehearsal {
         Ok(quorum)
     }
 
-    async fn wait_for_rest(&self) -> Result<(), RehearsalError> {
+    async fn wait_for_rest(&self) -> Result<(), PlanError> {
         let started = Instant::now();
         loop {
             let (changed_at, service) = self.journal.lock().last_change();
             if changed_at > started + DURATION_MAX {
-                return Err(RehearsalError::Restless(service));
+                return Err(PlanError::NotConverging(service));
             }
             let mut rests_at = changed_at.max(started) + QUIET_TIME;
             // Finding the timers reads tasks, so it waits until nothing else is going on.
@@ -377,14 +377,14 @@ impl Rehearsal {
 async fn unless_failed<T>(
     tasks: &mut JoinSet<anyhow::Result<()>>,
     work: impl Future<Output = T>,
-) -> Result<T, RehearsalError> {
+) -> Result<T, PlanError> {
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
             biased;
             Some(ended) = tasks.join_next() => {
                 let result = ended.unwrap_or_else(|panic| Err(anyhow!(panic)));
-                result.map_err(RehearsalError::Failed)?;
+                result.map_err(PlanError::Failed)?;
             }
             output = &mut work => return Ok(output),
         }

@@ -1,4 +1,4 @@
-//! The nodes of a rehearsal. Those that are ready do what they are told, and all others do nothing.
+//! The nodes of a plan. Those that are ready do what they are told, and all others do nothing.
 //!
 //! Their reports are stored by the dispatcher's own writes, but without its sessions. Those would
 //! send each node all of its tasks and configs, and need heartbeats throughout a long update.
@@ -41,12 +41,12 @@ impl AsRef<str> for Step {
 
 /// The control loop that plays all nodes.
 #[derive(Default)]
-pub(super) struct ObedientNodes {
+pub(super) struct SimulatedNodes {
     /// By the time at which they end.
     steps: BTreeMap<Instant, Vec<Step>>,
 }
 
-impl ObedientNodes {
+impl SimulatedNodes {
     fn begin(&mut self, step: Step, now: Now) {
         self.steps
             .entry(now.instant + STEP_TIME)
@@ -70,7 +70,7 @@ impl ObedientNodes {
     }
 }
 
-impl Reconciler for ObedientNodes {
+impl Reconciler for SimulatedNodes {
     type Work = Vec<Step>;
     type Outcome = ();
     const NAME: &'static str = "nodes";
