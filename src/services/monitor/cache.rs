@@ -7,8 +7,8 @@ use tokio::sync::Mutex;
 
 use crate::runtime::blocking;
 
-/// The lifetime of a value, as a multiple of the CPU time that it took to compute. With the
-/// elapsed time, a stall of 8 s would freeze the facts for over a minute, and cause an alarm.
+/// The lifetime of a value, as a multiple of the CPU time that it took to compute. If wall-clock time
+/// counted instead, a stall of 8 s would keep stale facts for over a minute, and cause an alarm.
 const LIFETIME_FACTOR: u32 = 9;
 
 /// A value whose recomputation takes at most a tenth of one core, however large the cluster is and
@@ -38,6 +38,7 @@ impl<T: Clone + Send + 'static> Cache<T> {
             }
             tokio::time::sleep(expiry.saturating_duration_since(Instant::now())).await;
         }
+
         // The closure owns the lock, so cancelled requests cannot start concurrent computations.
         blocking(move || {
             let start = thread_cpu_time();

@@ -1,4 +1,4 @@
-//! The tasks that are apart from their data, and the settings that put data at risk.
+//! The tasks that run on another node than their volumes, and the settings that put data at risk.
 
 use crate::api::types::{Cluster, Service};
 use crate::services::model::diagnosis::Diagnosis;
@@ -31,13 +31,21 @@ impl DataFacts {
         let Some(replica) = Replica::of_service(service, 1) else {
             return DataFacts::default();
         };
+
         let is_stateful = spec::is_stateful(service, cluster);
-        let is_untied = !is_stateful && spec::has_affinity(service, cluster);
+        let mut untied_volume = None;
+        let mut overlap = None;
+        if is_stateful {
+            overlap = Overlap::of(service.spec());
+        } else if spec::has_affinity(service, cluster) {
+            untied_volume = replica.writable.into_iter().next();
+        }
+
         DataFacts {
-            untied_volume: replica.writable.into_iter().next().filter(|_| is_untied),
+            untied_volume,
             missed: Diagnosis::of_missed_data(homes, service),
             is_stateful,
-            overlap: Overlap::of(service.spec()).filter(|_| is_stateful),
+            overlap,
             is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
             waits_by_default: homes.nodes().len() > 1
                 && Affinity::of_cluster(cluster) == Some(Affinity::Require)

@@ -37,11 +37,13 @@ pub(super) enum VolumeFault {
 pub(super) fn faulty_volumes(view: &ReadTx) -> Result<Vec<VolumeFacts>, StoreError> {
     let mut faulty = Vec::new();
     view.try_each(By::All, |volume: Arc<Volume>| {
-        let (spec, record) = (volume.spec(), stored::get(view, &volume.id)?);
+        let spec = volume.spec();
+        let record = stored::get(view, &volume.id)?;
         let mut add = |fault| {
             let name = spec.annotations().name.clone();
             faulty.push(VolumeFacts { name, fault });
         };
+
         let mode = spec.access_mode();
         if (mode.scope(), mode.sharing()) == (Scope::MultiNode, Sharing::None) {
             add(VolumeFault::InvalidMode);

@@ -75,7 +75,9 @@ impl Gauges {
     }
 
     fn add_manager(&self, facts: &Facts) -> Result<()> {
-        let (manager, status) = (&facts.local, &facts.local.status);
+        let manager = &facts.local;
+        let status = &manager.status;
+
         let help = "Identity of this node; always 1";
         let set_info = self.register("swarm_node_info", help, ["swarm_id", "node_id"])?;
         set_info([&status.cluster_id, &status.host_id], 1.0);
@@ -97,6 +99,7 @@ impl Gauges {
                 free as f64,
             )?;
         }
+
         let set_expiry = self.register(
             "swarm_certificate_expiry_timestamp_seconds",
             "Expiry of the `node` and `root` certificates",
@@ -108,6 +111,7 @@ impl Gauges {
         if let Some(validity) = manager.root_certificate {
             set_expiry(["root"], validity.not_after as f64);
         }
+
         if let Some(backups) = &status.backups {
             self.set(
                 "swarm_backup_last_timestamp_seconds",
@@ -181,6 +185,7 @@ impl Gauges {
             let name = format!("swarm_manager_{table}s_total");
             self.set(&name, &format!("Number of {table}s"), *count as f64)?;
         }
+
         let help = "Number of nodes; a paired host counts twice";
         let set_nodes = self.register("swarm_manager_nodes", help, ["state"])?;
         for state in [
@@ -192,12 +197,15 @@ impl Gauges {
             let nodes = workload.nodes.values().filter(|node| node.state == state);
             set_nodes([&state.as_str_name().to_lowercase()], nodes.count() as f64);
         }
+
         let set_tasks = self.register("swarm_manager_tasks_total", "Number of tasks", ["state"])?;
         for state in (0..=TaskState::Orphaned as i32).flat_map(TaskState::try_from) {
             let count = workload.tasks.observed(state);
             set_tasks([&state.as_str_name().to_lowercase()], count as f64);
         }
-        let reasons = Vec::from_iter(PendingReason::VARIANTS.iter().map(<&str>::from)).join("`, `");
+
+        let reasons: Vec<&str> = PendingReason::VARIANTS.iter().map(<&str>::from).collect();
+        let reasons = reasons.join("`, `");
         let help = format!("Tasks that wait for the allocator or the scheduler: `{reasons}`");
         let set_pending = self.register("swarm_manager_pending_tasks", &help, ["reason"])?;
         for reason in PendingReason::VARIANTS {
@@ -205,6 +213,7 @@ impl Gauges {
             let counts = services.filter_map(|service| service.pending.get(reason));
             set_pending([reason.into()], counts.sum::<u64>() as f64);
         }
+
         let help = "Scheduled jobs whose last run `failed` or was `missed`";
         let set_jobs = self.register("swarm_manager_failing_jobs", help, ["reason"])?;
         let states = workload.services.values().map(|service| &service.schedule);
@@ -222,6 +231,7 @@ impl Gauges {
             set_addresses([&network.name, "used"], network.used as f64);
             set_addresses([&network.name, "free"], network.free as f64);
         }
+
         let ratio = facts.workload.pool_used as f64 / facts.workload.pool_size.max(1) as f64;
         self.set(
             "swarm_address_pool_used_ratio",
@@ -238,6 +248,7 @@ impl Gauges {
             let matching = findings.iter().filter(|each| each.severity() == severity);
             set_total([&severity.to_string()], matching.count() as f64);
         }
+
         let set_finding = self.register(
             "swarm_doctor_finding",
             "1 for each finding of swarmctl doctor",
@@ -268,6 +279,7 @@ impl Gauges {
             counter.inc_by(value.get());
             self.0.register(Box::new(counter))?;
         }
+
         self.set(
             "swarm_dispatcher_sessions",
             "Nodes with a session (leader)",

@@ -70,6 +70,7 @@ impl Listeners {
     pub(crate) async fn serve(self, collector: Arc<Collector>, cancel: CancellationToken) {
         // Weak, because lingering connections must not keep the store open.
         let state = Arc::downgrade(&collector);
+
         let metrics = async {
             if let Some(listener) = self.metrics {
                 crate::storage::metrics::register();
@@ -83,11 +84,13 @@ impl Listeners {
                 );
             }
         };
+
         let status_page = async {
             if let Some(listener) = self.status_page {
                 serve(listener, page_router().with_state(state.clone()), &cancel).await;
             }
         };
+
         tokio::join!(metrics, status_page);
     }
 }
@@ -130,6 +133,7 @@ async fn poll_disk_usage(collector: &Collector) {
     let (Some(sources), Some(gauge)) = (collector.sources(), &*STATE_BYTES) else {
         return;
     };
+
     loop {
         let dir = sources.admin.state_dir.clone();
         let bytes = blocking(move || disk_usage(&dir)).await;
@@ -170,6 +174,7 @@ async fn health(State(collector): State<Weak<Collector>>) -> Result<&'static str
     if unhealthy.is_empty() {
         return Ok("ok\n");
     }
+
     let lines = unhealthy
         .iter()
         .map(|part| format!("{}: {}\n", part.name, part.reason));
@@ -197,7 +202,9 @@ async fn service_detail(
     Path(id): Path<String>,
 ) -> Result<Response, Unavailable> {
     let collector = collector.upgrade().ok_or(STOPPED)?;
-    let (sources, wanted) = (collector.sources().ok_or(LOCKED)?, id.clone());
+    let sources = collector.sources().ok_or(LOCKED)?;
+
+    let wanted = id.clone();
     let read = move || {
         let detail = sources
             .admin
@@ -205,6 +212,7 @@ async fn service_detail(
             .view(|view| page::service::detail(view, &id));
         (id, detail.map(|detail| detail.to_string()))
     };
+
     let cache = &collector.service_detail;
     let (_, json) = cache.get_if(move |cached| cached.0 == wanted, read).await;
     Ok(([(header::CONTENT_TYPE, "application/json")], json?).into_response())
@@ -223,6 +231,7 @@ async fn require_loopback_host(request: Request, next: Next) -> Response {
         )
             .into_response();
     }
+
     let headers = [
         (
             header::CONTENT_SECURITY_POLICY,

@@ -174,9 +174,12 @@ impl Collector {
     async fn manager_facts(&self) -> ManagerFacts {
         let facts = match &self.state {
             State::Running(sources) => {
-                let (sources, host) = (sources.clone(), sources.clone());
-                let mut facts = self.manager_facts.get(move || sources.describe()).await;
-                let missing = self.missing_plugins.get(move || host.missing_plugins());
+                let shared = sources.clone();
+                let mut facts = self.manager_facts.get(move || shared.describe()).await;
+
+                // Looking up plugins calls the Engine, which may hang.
+                let shared = sources.clone();
+                let missing = self.missing_plugins.get(move || shared.missing_plugins());
                 let missing = tokio::time::timeout(PLUGINS_TIMEOUT, missing).await;
                 facts.missing_plugins = missing.unwrap_or_default();
                 facts.host = Some(self.host.lock().clone());
@@ -188,6 +191,7 @@ impl Collector {
                 ..Default::default()
             },
         };
+
         let notify = self.notifier.as_deref().map(Notifier::status);
         ManagerFacts { notify, ..facts }
     }
@@ -219,12 +223,14 @@ impl Collector {
                 .iter()
                 .filter(|member| member.reachable && member.raft_id != status.raft_id);
             let addrs: Vec<String> = peers.map(|peer| peer.addr.clone()).collect();
+
             let mut channels = std::mem::take(&mut *self.peer_channels.lock());
             let requests: Vec<_> = addrs
                 .iter()
                 .map(|addr| sources.describe_peer(addr, channels.remove(addr)))
                 .collect();
             let responses = join_all(requests).await;
+
             for (addr, response) in addrs.into_iter().zip(responses) {
                 if let Some((peer, channel)) = response {
                     facts.peers.push(peer.into());
@@ -242,6 +248,7 @@ impl Collector {
             gauges.add_dispatcher(&sources.dispatcher)?;
             gauges.add_caches(&sources.admin.store)?;
         }
+
         let mut text = gauges.encode()?;
         prometheus::TextEncoder::new().encode_utf8(&prometheus::gather(), &mut text)?;
         Ok(text)
@@ -272,6 +279,7 @@ impl FactSources {
         // A read error is ignored here, because the workload scan reports it.
         let networks = self.admin.store.view(|view| view.find::<Network>(By::All));
         let networks = networks.iter().flatten();
+
         ManagerFacts {
             status: Some(self.admin.local_status()),
             unix_seconds: time::now().seconds,
@@ -284,7 +292,9 @@ impl FactSources {
                 not_before: root.not_before,
                 not_after: root.not_after,
             }),
-            networks: Vec::from_iter(networks.filter_map(|network| self.ipv4_usage(network))),
+            networks: networks
+                .filter_map(|network| self.ipv4_usage(network))
+                .collect(),
             lacks_root_passphrase: self.lacks_root_passphrase(),
             host: None,
             old_hosts: self.old_hosts.callers(),
@@ -341,6 +351,7 @@ impl FactSources {
             let response = client.describe(DescribeRequest {}).await.ok()?;
             Some((response.into_inner(), channel))
         };
+
         let request = async {
             if let Some(channel) = known
                 && let Some(response) = describe(channel).await
@@ -374,6 +385,7 @@ impl Monitoring for Collector {
                 .await
                 .unwrap_or_else(|error| format!("# {error}"));
         }
+
         let facts = self.cluster_facts().await;
         let unchecked = facts
             .raft_status()

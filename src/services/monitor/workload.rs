@@ -43,7 +43,8 @@ use crate::services::rpc::dispatcher::Duplicate;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::{By, ReadTx, Source as _, StoreError};
 
-/// Number of tasks up to which all are decoded in a cluster that keeps no ended tasks.
+/// If a cluster keeps no ended tasks, finding a crash loop needs a scan of all tasks. That scan is
+/// skipped above this number of tasks.
 const FULL_SCAN_TASKS_MAX: u64 = 10_000;
 
 /// Maximum number of waits that are kept for a service.
@@ -61,10 +62,11 @@ pub(super) struct WorkloadFacts {
     pub node_names: NodeNames,
     /// By ID.
     pub services: BTreeMap<String, ServiceFacts>,
-    /// The names of the jobs that run release commands, by ID. Their owners report for them.
+    /// The names of the jobs that run release commands, by ID. A problem of such a job is reported
+    /// for the service that owns it.
     pub owned_jobs: BTreeMap<String, String>,
     pub tasks: TaskCounts,
-    /// Without the comparison of the tasks.
+    /// The state of a restore. It omits the comparison of the nodes' tasks with the backup.
     pub restore: RestoreReport,
     pub faulty_volumes: Vec<VolumeFacts>,
     /// The number of addresses in the default address pools.
@@ -138,13 +140,16 @@ impl ServiceFacts {
             }
             self.waits.push((1, wait));
         }
+
         let counts = view.task_counts_of_service(&self.service.id);
         let starting =
             counts.sum(|desired, state| desired <= COMPLETE && desired.min(state) < RUNNING);
-        // The progress leaves out the tasks on down nodes.
+        // Skip the scan unless a task is starting or is on a down node. Only the progress leaves
+        // out the tasks on down nodes, so such a task makes the two running counts differ.
         if starting == 0 && counts.sum(|_, state| state == RUNNING) == self.progress.running {
             return Ok(());
         }
+
         for (count, task) in waits.groups(&self.service, nodes)? {
             let Some(wait) = waits.of(&task)? else {
                 continue;
@@ -153,8 +158,9 @@ impl ServiceFacts {
                 *self.pending.entry(reason).or_default() += count;
             }
             self.waits.push((count, wait));
-            self.waits
-                .sort_by_key(|(_, it)| Reverse((it.is_overdue(), it.is_critical(), it.age)));
+            self.waits.sort_by_key(|(_, wait)| {
+                Reverse((wait.is_overdue(), wait.is_critical(), wait.age))
+            });
             self.waits.truncate(WAITS_MAX);
         }
         Ok(())
@@ -181,7 +187,7 @@ impl ServiceFacts {
     /// succeeded, as after a drain or the loss of a node.
     pub(super) fn has_lost_replica(&self) -> bool {
         let policy = self.service.spec().task().restart;
-        policy.is_some_and(|it| it.condition() == RestartCondition::None)
+        policy.is_some_and(|policy| policy.condition() == RestartCondition::None)
             && !task::is_job(&self.service)
             && self.rollout().is_none()
             && self.progress.unfilled() > self.scan.succeeded
@@ -203,6 +209,7 @@ impl WorkloadFacts {
             faulty_volumes: drivers::faulty_volumes(view)?,
             ..Default::default()
         };
+
         let nodes = Nodes::read(view)?;
         for node in nodes.iter().filter(|node| pair::engine_id(node).is_none()) {
             let facts = node_facts(node);
@@ -214,6 +221,7 @@ impl WorkloadFacts {
             }
             workload.nodes.insert(node.id.clone(), facts);
         }
+
         let waits = Waits::new(
             view,
             Timestamp {
@@ -237,6 +245,7 @@ impl WorkloadFacts {
             facts.read_waits(view, &waits, &nodes)?;
             workload.services.insert(service.id.clone(), facts);
         }
+
         workload.read_cluster(view)?;
         workload.read_data(view, waits.homes()?)?;
         workload.restore = RestoreReport::read_nodes(view, waits.homes()?)?;
@@ -249,11 +258,13 @@ impl WorkloadFacts {
         for facts in self.services.values_mut() {
             facts.data = DataFacts::of(homes, &cluster, &facts.service);
         }
+
         for (home, affinity) in homes.current() {
             if let Some(node) = self.nodes.get_mut(&home.node_id) {
                 node.homes.insert(home.service.clone(), affinity);
             }
         }
+
         for left in homes.left_behind() {
             if let Some(facts) = self.services.get_mut(&left.service_id) {
                 facts.data.add_left(homes, &facts.service, &left);
@@ -271,6 +282,7 @@ impl WorkloadFacts {
         let Some(cluster) = default_cluster(view)? else {
             return Ok(());
         };
+
         let mut pools: Vec<Ipv4Net> = cluster
             .default_address_pool
             .iter()
@@ -279,6 +291,7 @@ impl WorkloadFacts {
         if pools.is_empty() {
             pools.push(DEFAULT_ADDRESS_POOL);
         }
+
         let size = |net: &Ipv4Net| 1u64 << (32 - net.prefix_len());
         self.pool_size = pools.iter().map(size).sum();
         view.each::<Network>(By::All, |network| {
@@ -299,7 +312,6 @@ fn node_facts(node: &Node) -> NodeFacts {
         availability: node.spec().availability(),
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
-
         duplicate: Duplicate::of(node),
         homes: BTreeMap::new(),
     }
@@ -320,12 +332,14 @@ fn service_facts(
     if goal == Goal::Stopped {
         return Ok(facts);
     }
+
     facts.ignored_dependencies = dependencies::ignored(view, service)?;
     facts.has_ineffective_budget = budget::is_ineffective(view, service)?;
     if is_timed {
         facts.schedule = view.record_or_default::<ScheduleState>(&service.id)?;
         facts.next_run = cron::next_run(service, now);
     }
+
     let counts = view.task_counts_of_service(&service.id);
     let is_job = task::is_job(service);
     // Counting a job reads its tasks, and a finished one has none that are desired or running.
@@ -333,10 +347,12 @@ fn service_facts(
     if goal == Goal::Idle || (is_job && unfinished == 0 && counts.total() > 0) {
         return Ok(facts);
     }
+
     facts.progress = Progress::of(view, service, nodes)?;
     facts.earlier = earlier_replicas(view, service, nodes)?;
     let revoked = revoked_secret(view, service.previous_spec().task(), service.spec())?;
     facts.revoked_secret = revoked.map(str::to_owned);
+
     let starting_or_exited = counts.sum(|desired, state| match state {
         FAILED | REJECTED => true,
         COMPLETE => !is_job,

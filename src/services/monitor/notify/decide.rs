@@ -1,8 +1,8 @@
 //! The decision of what to send: a pure state machine from observations to events.
 //!
 //! A finding is identified by its check and subject. It is *open* from its announcement until its
-//! end has been sent. The leader records the open findings, and a new leader takes them over. It
-//! repeats the rollbacks of the last [`HANDOVER`].
+//! end has been sent. The leader records the open findings, and a new leader takes them over. A new
+//! leader also repeats the rollbacks of the last [`HANDOVER`], which the old one may not have sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,13 +26,13 @@ const CLEAR_FACTOR: u32 = 5;
 const CLEAR_AFTER_MAX: Duration = Duration::from_secs(25 * 60);
 /// Time of absence after which a finding no longer counts as returning.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
-/// Time in which a leader is taken to have sent a rollback.
+/// Age from which a rollback is assumed to have been sent by the leader of that time.
 const HANDOVER: Duration = Duration::from_secs(60);
-/// Maximum findings that are tracked. At that number, those that are not listed any more are
-/// forgotten without an end: a stack that keeps renaming its services must not silence the others.
+/// Maximum findings that are tracked. At that number, findings that are no longer present are dropped
+/// without a message: a stack that keeps renaming its services must not silence the other stacks.
 pub(super) const TRACKED_MAX: usize = 4096;
 
-/// The part that a manager has in sending.
+/// A manager's state in the raft group, which decides what that manager sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Leader,
@@ -46,7 +46,7 @@ pub(crate) enum Role {
 #[derive(Debug, Clone)]
 pub(crate) struct Observation {
     pub role: Role,
-    /// Critical ones first.
+    /// The current findings, critical ones first.
     pub findings: Vec<Finding>,
     /// Further findings, which the maintenance of a host explains.
     pub in_maintenance: Vec<Finding>,
@@ -56,7 +56,7 @@ pub(crate) struct Observation {
     pub unchecked: Vec<String>,
     /// Whether any finding may be missing, for lack of a leader or a readable store.
     pub is_partial: bool,
-    /// For the leader, those from [`Decider::rollbacks_since`] on.
+    /// The rollbacks from [`Decider::rollbacks_since`] on. Only the leader reads them.
     pub rollbacks: Vec<Rollback>,
 }
 
@@ -76,14 +76,17 @@ impl Observation {
 
     /// Returns whether a finding may exist although it is not listed.
     fn may_hide(&self, finding: &Finding) -> bool {
-        let of_same_check = self.findings.iter().filter(|it| it.check == finding.check);
+        let of_same_check = self
+            .findings
+            .iter()
+            .filter(|other| other.check == finding.check);
         self.is_partial
             || self.unchecked.contains(&finding.subject)
             || of_same_check.count() > FINDINGS_PER_CHECK_MAX
     }
 }
 
-/// The recent past of one finding.
+/// The state that debounces the messages about one finding.
 struct Tracked {
     /// The first of the observations that have listed it without a break; `None` while it is absent.
     present_since: Option<Instant>,
@@ -107,11 +110,17 @@ impl Tracked {
     fn see(&mut self, finding: &Finding, now: Instant) -> Option<Event> {
         let present_since = *self.present_since.get_or_insert(now);
         self.last_seen = now;
+
         let is_news = match &self.open {
             None => now - present_since >= ANNOUNCE_AFTER,
             Some(open) => finding.severity() > open.severity(),
         };
-        is_news.then(|| Event::Appeared(self.open.insert(finding.clone()).clone()))
+        if !is_news {
+            return None;
+        }
+
+        self.open = Some(finding.clone());
+        Some(Event::Appeared(finding.clone()))
     }
 
     /// Ends an open finding that has been absent for long enough.
@@ -134,7 +143,7 @@ pub(crate) struct Decider {
     last_role: Role,
     /// In Unix seconds. Earlier rollbacks have been sent, by this manager or another.
     rollbacks_since: i64,
-    /// The later ones that this manager has sent.
+    /// The rollbacks from `rollbacks_since` on that this manager has sent.
     sent_rollbacks: BTreeSet<Rollback>,
 }
 
@@ -149,7 +158,7 @@ impl Decider {
         }
     }
 
-    /// Returns false if a follower has no use for findings.
+    /// Returns true if this manager has announced a finding, and has yet to send its end.
     pub(super) fn has_open_findings(&self) -> bool {
         self.tracked.values().any(|tracked| tracked.open.is_some())
     }
@@ -172,8 +181,10 @@ impl Decider {
             self.take_over(&observation.recorded, now.instant);
         }
         self.last_role = observation.role;
+
         let unexcused = self.unexcused(&observation.in_maintenance, now.instant);
         observation.findings.extend(unexcused);
+
         let mut events = Vec::new();
         if observation.role == Role::Follower {
             self.follow(&observation, now.instant);
@@ -181,6 +192,7 @@ impl Decider {
             events = self.announce(&observation, now.instant);
         }
         events.extend(self.clear(&observation, now.instant));
+
         if observation.role != Role::WithoutQuorum {
             events.extend(self.new_rollbacks(observation.rollbacks, now));
         }
@@ -206,7 +218,10 @@ impl Decider {
         for finding in findings {
             let key = key(finding);
             let since = before.get(&key).copied().unwrap_or(now);
-            let is_open = self.tracked.get(&key).is_some_and(|it| it.open.is_some());
+            let is_open = self
+                .tracked
+                .get(&key)
+                .is_some_and(|tracked| tracked.open.is_some());
             if is_open || now - since >= MAINTENANCE_MAX {
                 unexcused.push(finding.clone());
             }
@@ -220,6 +235,7 @@ impl Decider {
             let listed = BTreeSet::from_iter(observation.findings.iter().map(key));
             self.tracked.retain(|key, _| listed.contains(key));
         }
+
         let mut events = Vec::new();
         for finding in &observation.findings {
             let key = key(finding);
@@ -231,12 +247,14 @@ impl Decider {
         events
     }
 
-    /// Keeps the findings that are present open, until the leader has recorded them. Their
-    /// end is then the leader's to send.
+    /// Updates the open findings of a follower, which announced them while it led or had no quorum.
+    /// The follower forgets a finding once the leader has recorded it, since the leader then sends
+    /// its end.
     fn follow(&mut self, observation: &Observation, now: Instant) {
         for finding in &observation.recorded {
             self.tracked.remove(&key(finding));
         }
+
         for key in observation.findings.iter().map(key) {
             if let Some(tracked) = self.tracked.get_mut(&key) {
                 tracked.last_seen = now;
@@ -250,12 +268,15 @@ impl Decider {
             if tracked.last_seen < now {
                 tracked.present_since = None;
             }
+
+            // A finding that could not be checked has not ended.
             let open = tracked.open.as_ref();
             if open.is_some_and(|finding| observation.may_hide(finding)) {
                 tracked.last_seen = now;
             }
             events.extend(tracked.clear(now));
         }
+
         self.tracked
             .retain(|_, tracked| tracked.open.is_some() || now - tracked.last_seen < FORGET_AFTER);
         events

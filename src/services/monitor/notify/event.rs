@@ -45,6 +45,7 @@ impl Rollback {
             if service.meta().updated_at.unwrap_or_default().seconds < since {
                 continue;
             }
+
             for update in records::get(view, &service.id)?.updates {
                 if update.outcome == records::ROLLED_BACK && update.ended_unix_seconds >= since {
                     let image = update.to_image.split('@').next().unwrap_or_default();
@@ -125,6 +126,7 @@ pub(super) fn message(host: &str, time: i64, events: &[Event]) -> String {
     let time = rfc3339_secs(time);
     let mut text = format!("Swarm manager {host}, {time}");
     let mut entries = Vec::new();
+
     for event in events {
         let entry = Entry::of(event).printable();
         let heading = match event {
@@ -138,6 +140,7 @@ pub(super) fn message(host: &str, time: i64, events: &[Event]) -> String {
         text += &format_remedies(truncate(&entry.fix).lines().map(str::to_owned));
         entries.push(entry);
     }
+
     let document: Value = json!({ "text": text, "manager": host, "time": time, "events": entries });
     format!("{document}\n")
 }
@@ -148,6 +151,7 @@ fn truncate(text: &str) -> String {
     if short.len() == text.len() {
         return short;
     }
+
     if short.matches('`').count() % 2 == 1 {
         short.truncate(short.rfind('`').unwrap_or_default());
     }

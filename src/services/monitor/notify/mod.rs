@@ -51,7 +51,7 @@ pub struct Notifier {
 impl Notifier {
     /// Returns `None` if there is no receiver.
     pub fn new(host: String, receivers: Receivers) -> Option<Arc<Notifier>> {
-        let outboxes = Vec::from_iter(receivers.0.into_iter().map(Outbox::new));
+        let outboxes: Vec<Outbox> = receivers.0.into_iter().map(Outbox::new).collect();
         if outboxes.is_empty() {
             return None;
         }
@@ -72,8 +72,9 @@ impl Notifier {
     pub(super) async fn test(&self) -> Result<(), Status> {
         let message = event::message(&self.host, time::now().seconds, &[Event::Test]);
         let results = join_all(self.outboxes.iter().map(|outbox| outbox.send(&message))).await;
+
         let errors = results.into_iter().filter_map(Result::err);
-        let errors = Vec::from_iter(errors.map(|error| format!("{error:#}")));
+        let errors: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
         if errors.is_empty() {
             return Ok(());
         }
@@ -92,14 +93,17 @@ impl Notifier {
     async fn poll(&self, collector: &Collector) {
         loop {
             let observation = self.observe(collector).await;
-            let (now, role) = (Now::system(), observation.role);
+            let now = Now::system();
+            let role = observation.role;
             let events = self.decider.lock().step(observation, now);
+
             for events in events.chunks(EVENTS_PER_MESSAGE_MAX) {
                 let message: Arc<str> = event::message(&self.host, now.wall.seconds, events).into();
                 for outbox in &self.outboxes {
                     outbox.push(message.clone());
                 }
             }
+
             let next_poll = now.instant + POLL_INTERVAL;
             if role == Role::Leader
                 && let Some(sources) = collector.sources()
@@ -127,15 +131,17 @@ impl Notifier {
         if role(&local) == Role::Follower && !self.decider.lock().has_open_findings() {
             return Observation::new(Role::Follower);
         }
+
         let mut observation = observe_findings(collector.cluster_facts().await);
         let Some(sources) = collector.sources() else {
-            // A locked manager cannot read whether its host is drained. Any manager that runs can,
-            // and reports this one if it is not.
+            // A locked manager cannot read whether its host is drained for maintenance. An unlocked
+            // peer can, so leave it to that peer to report this manager.
             if collector.has_unlocked_peer().await {
                 observation.in_maintenance.append(&mut observation.findings);
             }
             return observation;
         };
+
         observation.recorded = sources.admin.store.view(stored::read);
         if observation.role == Role::Leader {
             let since = self.decider.lock().rollbacks_since();
@@ -161,14 +167,15 @@ fn role(facts: &Facts) -> Role {
 fn observe_findings(mut facts: Facts) -> Observation {
     let role = role(&facts);
     if role == Role::WithoutQuorum {
-        // The store stands still, so its tasks would seem to be stuck.
+        // Without a quorum no task's status is stored, so starting tasks would seem to be stuck.
         facts.workload = Arc::default();
     }
+
     let members = facts.raft_status().members.iter();
     let unchecked =
         members.filter(|member| !member.engine && facts.manager(&member.node_id).is_none());
     let findings = checks::evaluate(&facts).into_iter();
-    let (in_maintenance, findings) = findings.partition(|it| is_maintenance(&facts, it));
+    let (in_maintenance, findings) = findings.partition(|finding| is_maintenance(&facts, finding));
     Observation {
         findings,
         in_maintenance,

@@ -15,7 +15,7 @@ use crate::runtime::Backoff;
 /// Maximum queued messages. A further one displaces the oldest.
 pub(super) const MESSAGES_MAX: usize = 100;
 /// Number of rejections after which a message is dropped, so that it does not block the later ones.
-/// The first may come from a proxy whose backend is restarting.
+/// A single rejection is not enough, because it may come from a proxy whose backend is restarting.
 const REJECTIONS_MAX: usize = 6;
 pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -67,6 +67,7 @@ impl Outbox {
                 self.pushed.notified().await;
                 continue;
             };
+
             if let Err(error) = self.send(&message).await {
                 rejections += usize::from(error.is::<Rejection>());
                 if rejections < REJECTIONS_MAX {
@@ -76,9 +77,11 @@ impl Outbox {
                 let receiver = self.receiver.flag();
                 tracing::warn!(receiver, "dropping a rejected notification");
             }
-            // The message may have been displaced meanwhile.
-            let is_other = |queued: &Arc<str>| !Arc::ptr_eq(queued, &message);
-            self.queue.lock().retain(is_other);
+
+            // A full queue may have dropped the message meanwhile, so it need not be at the front.
+            self.queue
+                .lock()
+                .retain(|queued| !Arc::ptr_eq(queued, &message));
             backoff.reset();
             rejections = 0;
         }
@@ -90,6 +93,8 @@ impl Outbox {
             .await
             .unwrap_or_else(|_| Err(anyhow!("timed out after {SEND_TIMEOUT:?}")))
             .context(self.receiver.flag());
+
+        // Log only a change of the error, and not every retry.
         let reason = result.as_ref().err().map(|error| format!("{error:#}"));
         let previous = std::mem::replace(&mut *self.error.lock(), reason.clone());
         if let Some(error) = &reason

@@ -60,6 +60,7 @@ impl Webhook {
             !rest.contains(|c: char| c.is_whitespace() || c.is_control() || c == '\\'),
             "it contains a space, a backslash or a control character"
         );
+
         let url = Url::parse(text)?;
         url.as_str().parse::<http::Uri>()?;
         Ok(Webhook(url))
@@ -68,6 +69,7 @@ impl Webhook {
     async fn post(&self, message: &str) -> anyhow::Result<()> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
+
         // A redirect would drop the body, and pass on the URL as the referrer.
         let mut builder = Client::builder().redirect(redirect::Policy::none());
         if self.0.scheme() == "http" {
@@ -76,11 +78,13 @@ impl Webhook {
         }
         // Building a client reads the system's root certificates from disk.
         let client = blocking(|| builder.user_agent("swarmd").build()).await?;
+
         let request = client
             .post(self.0.clone())
             .header(CONTENT_TYPE, "application/json")
             .body(message.to_owned());
         let response = request.send().await.map_err(reqwest::Error::without_url)?;
+
         let status = response.status();
         let asks_for_retry = matches!(
             status,
@@ -113,10 +117,12 @@ impl Script {
         command.stdin(Stdio::piped());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut shell = ProcessGroup(command.spawn()?);
+
         if let Some(mut input) = shell.0.stdin.take() {
             // A command need not read its input, so only its exit status counts.
             let _ = input.write_all(message.as_bytes()).await;
         }
+
         let status = shell.0.wait().await?;
         ensure!(status.success(), "{status}");
         Ok(())

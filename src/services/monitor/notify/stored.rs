@@ -6,7 +6,8 @@
 use crate::api::admin::{Finding, OpenFindings};
 use crate::storage::{ReadTx, Source as _, Store};
 
-/// Limits that keep the record within one transaction. A new leader repeats further findings.
+/// Limits that keep the record within one transaction. A new leader announces the findings that did
+/// not fit a second time.
 const FINDINGS_MAX: usize = 200;
 const MESSAGE_CHARS_MAX: usize = 400;
 
@@ -27,6 +28,7 @@ pub(crate) async fn write(store: &Store, open: Vec<Finding>) {
     let record = OpenFindings {
         findings: shortened.collect(),
     };
+
     if record.findings == store.view(read) {
         return;
     }

@@ -82,6 +82,7 @@ pub(super) fn count_tasks_by_node(view: &ReadTx) -> Result<TasksByNode, StoreErr
     let mut tasks_by_node = TasksByNode::new();
     let nodes = view.count::<Node>(By::All)?;
     let groups_max = (GROUPS_MAX / nodes.max(1)).clamp(1, GROUPS_PER_NODE_MAX);
+
     view.each::<Task>(By::All, |task| {
         let Some(phase) = Phase::of(task) else { return };
         let NodeTasks { total, groups } = tasks_by_node.entry(task.node_id.clone()).or_default();
@@ -96,7 +97,9 @@ pub(super) fn count_tasks_by_node(view: &ReadTx) -> Result<TasksByNode, StoreErr
 
 /// Returns the content of `/status.json`.
 pub(super) fn status(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
-    let (local, raft) = (&facts.local.status, facts.raft_status());
+    let local = &facts.local.status;
+    let raft = facts.raft_status();
+
     let findings = checks::evaluate(facts).into_iter().map(|finding| {
         json!({
             "check": finding.check,
@@ -109,6 +112,7 @@ pub(super) fn status(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
         .members
         .iter()
         .map(|member| manager_json(facts, member));
+
     json!({
         "cluster": local.cluster_id,
         "servedBy": facts.node_name(&local.node_id),
@@ -132,6 +136,7 @@ fn manager_json(facts: &Facts, member: &MemberStatus) -> Value {
         MemberStatus { learner: true, .. } => "learner",
         _ => "follower",
     };
+
     let manager = facts.manager(&member.node_id);
     json!({
         "name": member.name,
@@ -159,15 +164,16 @@ fn service_json(service: &ServiceFacts) -> Value {
     let waits = waits
         .filter(|(_, wait)| hold.is_some() || wait.is_overdue() || wait.pending_reason().is_some());
     let waits = waits.map(|(count, wait)| {
-        let (text, style) = (wait.to_string(), wait_style(wait));
-        json!({ "count": count, "text": text, "style": style })
+json!({ "count": count, "text": wait.to_string(), "style": wait_style(wait) })
     });
-    let left = service
-        .data
-        .left
-        .iter()
-        .filter(|_| !service.is_meant_to_move());
-    let left = left.map(|(_, left)| json!({ "label": "without its data", "text": left.text }));
+
+    let mut left = Vec::new();
+    if !service.is_meant_to_move() {
+        for (_, diagnosis) in &service.data.left {
+            left.push(json!({ "label": "without its data", "text": diagnosis.text }));
+        }
+    }
+
     let rollout = service.rollout().map(|_| {
         let state = state_name(&service.service).unwrap_or_default();
         json!({ "state": state.to_lowercase(), "updated": service.scan.updated })
@@ -179,6 +185,7 @@ fn service_json(service: &ServiceFacts) -> Value {
             "next": service.next_run,
         })
     });
+
     json!({
         "id": service.service.id,
         "name": service.name(),
@@ -189,9 +196,9 @@ fn service_json(service: &ServiceFacts) -> Value {
         "stopped": goal == Goal::Stopped,
         "job": job,
         "waits": Value::from_iter(waits),
-        "data": Value::from_iter(left),
+        "data": left,
         "rollout": rollout,
-        "earlier": service.earlier.as_ref().map(|it| format!("still {it}")),
+        "earlier": service.earlier.as_ref().map(|earlier| format!("still {earlier}")),
     })
 }
 
@@ -219,9 +226,11 @@ fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
                 .map_or(job_name, ServiceFacts::name);
             json!([phase, name, count])
         });
+
         let homes = node.homes.iter().take(GROUPS_PER_NODE_MAX).map(|(service, affinity)| {
             json!({ "service": service, "waits": *affinity == Affinity::Require })
         });
+
         json!({
             "id": id,
             "name": node.name,

@@ -27,10 +27,12 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
     let Some(service) = view.get::<Service>(id)? else {
         return Ok(Value::Null);
     };
+
     let waits = Waits::new(view, time::now());
     let mut tasks = Vec::new();
     let mut selected = select_tasks(view, id)?;
     let mut total = view.task_counts_of_service(id).total();
+    // The tasks of a release command belong to a job of their own, but are shown with the service.
     if let Some(job) = release::job_of(view, &service)? {
         selected.extend(select_tasks(view, &job.id)?);
         total += view.task_counts_of_service(&job.id).total();
@@ -38,20 +40,23 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
     for task in selected {
         tasks.push(task_json(&task, waits.of(&task)?));
     }
+
     let ports = service.endpoint().ports.iter().map(|port| {
-        let (protocol, mode) = (
-            port.protocol().as_str_name(),
-            port.publish_mode().as_str_name(),
-        );
-        let (published, target) = (port.published_port, port.target_port);
+        let protocol = port.protocol().as_str_name();
+        let mode = port.publish_mode().as_str_name();
+        let published = port.published_port;
+        let target = port.target_port;
         format!("{published} → {target}/{protocol} ({mode})").to_lowercase()
     });
+
     let name = &service.spec().annotations().name;
     let changes = records_of(view, "service", name, CHANGES_MAX)?;
     let changes = changes.iter().map(|change| {
-        let (time, actor) = (change.time.unwrap_or_default(), actor_text(change));
+        let time = change.time.unwrap_or_default();
+        let actor = actor_text(change);
         json!({ "time": time.seconds, "actor": actor, "verb": change.verb, "text": change.summary })
     });
+
     Ok(json!({
         "name": name,
         "image": service.spec().task().container().image,
@@ -66,7 +71,8 @@ pub(crate) fn detail(view: &ReadTx, id: &str) -> Result<Value, StoreError> {
 /// [`TASKS_MAX`], waiting and failed tasks are preferred.
 fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, StoreError> {
     let down = view.down_node_ids()?;
-    let (mut current, mut ended) = (BTreeMap::new(), BTreeMap::new());
+    let mut current = BTreeMap::new();
+    let mut ended = BTreeMap::new();
     view.each::<Task>(By::ServiceId(service_id.to_owned()), |task| {
         let state = task::observed_state(task);
         let (tasks, is_notable) = if task::is_runnable(task) && state <= RUNNING {
@@ -75,13 +81,15 @@ fn select_tasks(view: &ReadTx, service_id: &str) -> Result<Vec<Arc<Task>>, Store
         } else {
             (&mut ended, task::has_failed(task))
         };
+
         let key = (is_notable, task::creation_key(task), task.id.clone());
         tasks.insert(key, task.clone());
         if tasks.len() > TASKS_MAX {
             tasks.pop_first();
         }
     })?;
-    let mut ended = Vec::from_iter(ended.into_values());
+
+    let mut ended: Vec<Arc<Task>> = ended.into_values().collect();
     ended.sort_by_key(|task| Reverse(task::creation_key(task)));
     Ok(current.into_values().rev().chain(ended).collect())
 }
