@@ -49,10 +49,12 @@ pub fn run() -> anyhow::Result<()> {
     let (setup, keys) = read_setup().context("cannot read the plan from the manager")?;
     let command_exited = Arc::new(Notify::new());
     watch_manager(setup.files.clone(), command_exited.clone())?;
+
     // Time can be virtual only on a runtime with one thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     let reply = match runtime.block_on(make_plan(&setup, &keys, &command_exited)) {
         Ok(result) => Reply::Finished(result.encode_to_vec()),
         Err(status) => Reply::Failed {
@@ -164,6 +166,7 @@ async fn serve_docker_api(
         // The Control service checks that the driver of a secret is installed, but never calls it.
         control = control.with_plugins(Plugins::default().with_engine(Arc::new(engine.clone())));
     }
+
     let actor = Actor {
         node_id: setup.node_id.clone(),
         ..Default::default()

@@ -30,8 +30,10 @@ impl Child {
         // Lookups in a registry need the settings of proxies and certificates.
         command.envs(spawn::environment());
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
+
         let mut command = tokio::process::Command::from(command);
         let mut process = command.kill_on_drop(true).spawn()?;
+
         let input = process.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let output = process.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let output = LengthDelimitedCodec::builder()

@@ -42,6 +42,7 @@ impl PlanFiles {
                 io::Error::new(error.kind(), message)
             })?;
         }
+
         // The mode of the socket itself decides who may connect.
         fs::set_permissions(&self.socket_dir, Permissions::from_mode(0o711))
     }

@@ -63,12 +63,12 @@ type Responses = mpsc::Sender<Result<PlanResponse, Status>>;
 /// The gRPC service. It must be served only on the control socket.
 #[derive(Clone)]
 pub(super) struct PlanService {
-    /// Has one permit.
+    /// A single permit, so that only one plan runs at a time.
     turn: Arc<Semaphore>,
     calls: mpsc::Sender<Call>,
 }
 
-/// A call whose turn has come.
+/// A request for a plan that holds the permit to run.
 struct Call {
     action: PlanAction,
     requests: Streaming<PlanRequest>,
@@ -94,6 +94,7 @@ impl PlanService {
             member: member.clone(),
             store: store.clone(),
         });
+
         let (calls, receiver) = mpsc::channel(1);
         tasks.spawn("plans", |stop| planner.serve(receiver, stop));
         PlanService {
@@ -120,11 +121,13 @@ impl Plans for PlanService {
             Ok(Some(plan_request::Step::Start(action))) if action.kind.is_some() => action,
             _ => return Err(Status::invalid_argument(cannot_plan("no action was given"))),
         };
+
         let Ok(Ok(turn)) = timeout(BUSY_TIMEOUT, self.turn.clone().acquire_owned()).await else {
             return Err(Status::aborted(cannot_plan(
                 "another plan is running on this manager; try again when it has finished",
             )));
         };
+
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let call = Call {
             action,
@@ -155,6 +158,8 @@ impl Planner {
         while let Some(mut call) = stop.run_until_cancelled(calls.recv()).await.flatten() {
             let result = Box::pin(self.make_plan(&mut call, &stop)).await;
             self.remove_files().await;
+
+            // Release the permit before answering, because the client may ask for its next plan at once.
             drop(call.turn);
             respond(&call.responses, result.map(plan_response::Step::Result));
         }
@@ -177,11 +182,15 @@ impl Planner {
             status = &mut interruption => return Err(status),
             setup = self.prepare(&call.action) => setup?,
         };
+
+        // These steps are not interrupted: a blocking call would go on after its future was dropped,
+        // and could create files after the cleanup.
         let planner = Arc::clone(self);
         let keys = blocking(move || planner.take_checkpoint()).await?;
         let mut child = blocking(Child::spawn)
             .await
             .map_err(|error| failed(format!("cannot start its process: {error}")))?;
+
         let result = tokio::select! {
             biased;
             status = &mut interruption => Err(status),
@@ -220,21 +229,24 @@ impl Planner {
         let Some(options) = self.options.clone() else {
             return Err(refused("this manager does not run in swarmd"));
         };
+
         let members = self.catch_up().await?;
         if self.store.view(restore::is_paused) {
             return Err(refused(restore::PAUSED));
         }
-        // The copy would accept writes that such a leader refuses.
+        // A leader with a faulty disk refuses writes that the copy would accept.
         if members.iter().any(|member| member.leader && member.faulty) {
             return Err(refused(
                 "the leader's disk is nearly full or damaged; `swarmctl doctor` shows the remedy",
             ));
         }
+
         // Only a new network depends on the subnets, and a silent manager delays the answer.
         let mut host_subnets = Vec::new();
         if matches!(action.kind, Some(plan_action::Kind::Deploy(_))) {
             host_subnets = Group::host_subnets(&self.member, &self.security).await;
         }
+
         let credentials = self.security.current();
         Ok(Setup {
             action: action.encode_to_vec(),
@@ -261,6 +273,7 @@ impl Planner {
         let index = index.and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
         // A Docker Engine, which may lead during a migration, does not tell its index.
         let index = index.unwrap_or_else(|| self.member.status().commit);
+
         let applied = async {
             while self.store.applied() < index {
                 sleep(CATCH_UP_POLL_INTERVAL).await;
@@ -288,6 +301,7 @@ impl Planner {
     fn take_checkpoint(&self) -> Result<DekRing, Status> {
         require_reserve(&self.raft_dir, self.bytes_to_copy())?;
         self.files.create().map_err(failed)?;
+
         // Without the lock, a rotation could seal rows with a key that the child does not get.
         self.security.key_file().with_lock(|deks, _| {
             let keys = deks.ring().map_err(failed)?;
@@ -318,6 +332,7 @@ async fn relay(
     responses: &Responses,
 ) -> Result<PlanResult, Status> {
     child.send_setup(setup, keys).await.map_err(failed)?;
+
     let mut is_command_running = false;
     loop {
         tokio::select! {

@@ -4,7 +4,7 @@
 //! child gets a frame with the [`Setup`], one with the data keys and, in a deploy, an empty one when
 //! the Docker CLI has exited. It writes frames with a [`Reply`] to its standard output.
 //!
-//! Both processes run the same program, so the format may change with any release.
+//! Both processes run the same program, so the format may change with any version.
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -129,6 +129,7 @@ pub(crate) fn read_frame(mut input: impl Read) -> io::Result<Zeroizing<Vec<u8>>>
     if length > FRAME_BYTES_MAX {
         return Err(io::Error::other("the message is too large"));
     }
+
     let mut frame = Zeroizing::new(vec![0; length]);
     input.read_exact(&mut frame)?;
     Ok(frame)

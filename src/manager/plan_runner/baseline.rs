@@ -53,7 +53,8 @@ impl Baseline {
 }
 
 /// Returns true if a service is being updated, or has a task that is on its way to running or to
-/// completion. A task that waits for a place or a dependency is not: it needs some action.
+/// completion. A task that is unschedulable or waits for a dependency does not count, because it
+/// stays as it is until something else changes.
 fn is_unsettled(
     view: &ReadTx,
     waits: &Waits<'_>,
@@ -63,16 +64,20 @@ fn is_unsettled(
     if rollout::is_in_progress(service) && !Workload::of(service).awaits_command() {
         return Ok(true);
     }
+
     let counts = view.task_counts_of_service(&service.id);
     if task::is_job(service) && counts.observed(TaskState::Running) > 0 {
         return Ok(true);
     }
+
+    // Most services have no starting task, which the counts show without reading any task.
     let unfinished = counts.sum(|desired, observed| {
         desired <= task::COMPLETE && observed != desired.max(task::RUNNING)
     });
     if unfinished == 0 {
         return Ok(false);
     }
+
     for (_, task) in waits.groups(service, nodes)? {
         if is_refused(&task) || nodes.of_task(&task).is_some_and(task::is_down) {
             continue;

@@ -54,7 +54,8 @@ type Settings = BTreeMap<(String, Option<String>), String>;
 /// Joins the first few items with commas, and counts the others.
 pub(super) fn list(items: impl IntoIterator<Item = String>) -> String {
     let mut items = items.into_iter();
-    let text = Vec::from_iter(items.by_ref().take(ITEMS_MAX)).join(", ");
+    let shown: Vec<String> = items.by_ref().take(ITEMS_MAX).collect();
+    let text = shown.join(", ");
     match items.count() {
         0 => text,
         others => format!("{text} and {others} more"),
@@ -70,7 +71,9 @@ pub(super) fn describe(
 ) -> Result<Vec<String>, StoreError> {
     let old_task = old.spec().task();
     let new_task = new.spec().task();
-    let mut phrases = Vec::from_iter(describe_image(
+
+    let mut phrases = Vec::new();
+    phrases.extend(describe_image(
         &old_task.container().image,
         &new_task.container().image,
     ));
@@ -90,6 +93,7 @@ pub(super) fn describe(
     }
     phrases.extend(compare(&files(old), &files(new), false));
 
+    // A part whose main settings are unchanged differs in some detail, and is only named.
     let mut others = Vec::new();
     for part in changed_parts(old.spec(), new.spec()) {
         let is_public = matches!(
@@ -112,6 +116,7 @@ pub(super) fn describe(
             others.push(part.to_string());
         }
     }
+
     others.extend(other_fields(old_task.container(), new_task.container()));
     if old_task.log_driver != new_task.log_driver {
         others.push("logging".to_owned());
@@ -119,12 +124,14 @@ pub(super) fn describe(
     if !others.is_empty() {
         phrases.push(format!("changes to {}", others.join(", ")));
     }
+
     if old_task.force_update != new_task.force_update {
         phrases.push("forced restart".to_owned());
     }
     if phrases.is_empty() && ChangeKind::of(old.spec(), new.spec()) != ChangeKind::None {
         phrases.push("changes to other settings".to_owned());
     }
+
     if phrases.len() > PHRASES_MAX {
         let omitted = phrases.split_off(PHRASES_MAX).len();
         phrases.push(format!("and {omitted} more"));
@@ -137,6 +144,7 @@ fn describe_image(old: &str, new: &str) -> Option<String> {
     if old == new {
         return None;
     }
+
     let (old_tag, old_digest) = old.split_once('@').unwrap_or((old, "no digest"));
     let (new_tag, new_digest) = new.split_once('@').unwrap_or((new, "no digest"));
     if old_tag == new_tag {
@@ -147,7 +155,8 @@ fn describe_image(old: &str, new: &str) -> Option<String> {
     Some(format!("image {old_tag} -> {new_tag}"))
 }
 
-/// Returns the IDs of a service's secrets and configs. New data gets a new ID.
+/// Returns the IDs of a service's secrets and configs. An ID changes with the data, so comparing IDs
+/// finds a new value without reading it.
 fn files(service: &Service) -> Settings {
     references(service)
         .map(|(kind, name, id)| ((format!("{kind} {name}"), None), id.clone()))
@@ -279,6 +288,7 @@ fn compare(old: &Settings, new: &Settings, show_values: bool) -> Vec<String> {
             Some(target) => format!(" at {target:.VALUE_CHARS_MAX$}"),
             None => String::new(),
         };
+
         match (old.get(key), new.get(key)) {
             (Some(old), Some(new)) if old != new => {
                 if show_values {
@@ -306,6 +316,7 @@ fn other_fields(old: &ContainerSpec, new: &ContainerSpec) -> Vec<String> {
     let (Ok(old), Ok(new)) = (reflect(old), reflect(new)) else {
         return Vec::new();
     };
+
     let mut names = Vec::new();
     for field in descriptor.fields() {
         if !DESCRIBED_FIELDS.contains(&field.name())

@@ -1,4 +1,4 @@
-//! The data in volumes that an action parts from its service.
+//! Warnings about data that a service would no longer see after the action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,6 +23,7 @@ pub(super) fn describe(
     after: &ReadTx,
 ) -> Result<(), StoreError> {
     describe_left(plan, service_id, before, after)?;
+
     if let Some(old) = before.get::<Service>(service_id)?
         && let Some(new) = after.get::<Service>(service_id)?
     {
@@ -40,6 +41,7 @@ pub(super) fn describe(
             ));
         }
     }
+
     let targets = lost_anonymous_volumes(service_id, before, after)?;
     if !targets.is_empty() {
         plan.warnings.push(format!(
@@ -58,6 +60,7 @@ fn changed_targets(old: &TaskSpec, new: &TaskSpec) -> Vec<String> {
         let targets = new_targets.entry(mount.source.as_str()).or_default();
         targets.insert(Path::new(&mount.target));
     }
+
     let mut phrases = Vec::new();
     for mount in data_mounts(old) {
         if let Some(targets) = new_targets.get(mount.source.as_str())
@@ -150,6 +153,7 @@ fn describe_left(
             starts.insert("a new volume".to_owned());
         }
     }
+
     let left = plan
         .data_left
         .iter()
@@ -169,6 +173,7 @@ fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, Store
     let Some(service) = view.get::<Service>(service_id)? else {
         return Ok(places);
     };
+
     for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
         if serves(view, &task)?
             && let Some(replica) = Replica::of_any_task(&task)
@@ -178,6 +183,7 @@ fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, Store
             }
         }
     }
+
     if !stored::policy(view, &service)?.is_recorded() {
         return Ok(places);
     }

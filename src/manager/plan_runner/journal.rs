@@ -158,11 +158,13 @@ impl Journal {
         if task.service_id.is_empty() {
             return Ok(());
         }
+
         let has_completed = task::is_completed_job_task(task)
             && change
                 .old::<Task>()
                 .is_some_and(|old| !task::is_terminal(old))
             && self.baseline.view.get::<Task>(&task.id)?.is_none();
+
         let owner = owner_id(task.service_annotations());
         let trace = self.trace(owner.unwrap_or(&task.service_id))?;
         if owner.is_some() {
@@ -174,6 +176,7 @@ impl Journal {
         if is_refused(task) {
             trace.last_refusal = Some(task.status().err.clone());
         }
+
         if trace.is_involved {
             self.last_change = (Instant::now(), task.service_annotations().name.clone());
         }
@@ -184,9 +187,11 @@ impl Journal {
         if is_owned(service) {
             return Ok(());
         }
+
         let old = change.old::<Service>();
         let is_request =
             self.has_client && old.is_none_or(|old| old.spec_version != service.spec_version);
+
         let trace = self.trace(&service.id)?;
         trace.is_requested |= is_request;
         trace.is_involved |= is_request;
@@ -200,6 +205,7 @@ impl Journal {
         if !task::is_down(node) {
             return Ok(());
         }
+
         for task in view.find::<Task>(By::NodeId(node.id.clone()))? {
             if let Some(trace) = self.traces.get_mut(&task.service_id) {
                 trace.set_serving(&task, false);
@@ -215,6 +221,7 @@ impl Journal {
         {
             return;
         }
+
         let verb = match Verb::of(&record) {
             Verb::Create => PlanVerb::Create,
             Verb::Update => PlanVerb::Update,
@@ -232,6 +239,7 @@ impl Journal {
             Entry::Occupied(entry) => return Ok(entry.into_mut()),
             Entry::Vacant(entry) => entry,
         };
+
         let mut trace = ServiceTrace {
             is_involved: !self.baseline.unsettled_ids.contains(service_id),
             ..ServiceTrace::default()

@@ -160,6 +160,7 @@ impl PlanRunner {
         if restore::phase(&view)? != RestorePhase::Running {
             return Err(PlanError::Paused);
         }
+
         let term = Term {
             raft_term: RAFT_TERM,
             store: store.clone(),
@@ -167,6 +168,8 @@ impl PlanRunner {
             node_id: copy.security.current().node_id().to_owned(),
             cancel: CancellationToken::new(),
         };
+
+        // The controllers may write while they load, so the loop that commits starts before them.
         let baseline = Arc::new(Baseline::read(view, &copy.members)?);
         let journal = Arc::new(Mutex::new(Journal::new(baseline.clone())));
         let mut tasks = JoinSet::new();
@@ -184,6 +187,7 @@ impl PlanRunner {
         services.extend(late_task_controllers());
         services.push(control_loop(|_| SimulatedNodes::default()));
         services.push(Arc::new(LoadSignal(loaded.clone())));
+
         let end_term = term.cancel.clone();
         tasks.spawn(async move {
             match run_term(&term, &services).await {
@@ -236,12 +240,14 @@ impl PlanRunner {
     ) -> Result<PlanReport, PlanError> {
         let requested = self.view();
         self.journal.lock().end_requests();
+
         let mut plan = PlanReport::default();
         match action.kind.as_ref().ok_or(PlanError::UnknownAction)? {
             Kind::Deploy(_) => self.wait_for_rest().await?,
             Kind::Drain(request) => plan.refusal = self.drain(request).await?.unwrap_or_default(),
             Kind::Lose(loss) => plan.quorum = Some(self.lose(&loss.node_ids).await?),
         }
+
         let journal = self.journal.lock();
         let states = report::States {
             baseline: &self.baseline,
@@ -284,8 +290,10 @@ impl PlanRunner {
         if let Some(refusal) = response.refusal {
             return Ok(Some(format!("{}; {}", refusal.reason, refusal.remedy)));
         }
+
         self.journal.lock().target_node(&node.id)?;
         self.wait_for_rest().await?;
+
         let Some(status) = drain::status::get(&self.view(), &node.id)? else {
             return Ok(None);
         };
@@ -307,11 +315,14 @@ impl PlanRunner {
             lost_ids.extend(partner_id.map(str::to_owned));
             lost_ids.insert(id.clone());
         }
+
+        // Without a quorum there is no leader, so the controllers must not see the loss.
         let quorum = quorum_without(&self.members, &lost_ids);
         if !quorum.is_kept {
             self.end_term.cancel();
             sleep(QUIET_TIME).await;
         }
+
         let mut batch = self.store.batch();
         for id in &lost_ids {
             self.journal.lock().target_node(id)?;
@@ -322,6 +333,7 @@ impl PlanRunner {
                 .await?;
         }
         batch.commit().await?;
+
         self.wait_for_rest().await?;
         Ok(quorum)
     }
@@ -333,8 +345,9 @@ impl PlanRunner {
             if changed_at > started + DURATION_MAX {
                 return Err(PlanError::NotConverging(service));
             }
+
             let mut rests_at = changed_at.max(started) + QUIET_TIME;
-            // Finding the timers reads tasks, so it waits until nothing else is going on.
+            // Finding the longest timer reads tasks, so do that only once the copy has become quiet.
             if rests_at <= Instant::now() {
                 rests_at += self.longest_timer()?.min(TIMER_MAX);
             }
@@ -352,6 +365,7 @@ impl PlanRunner {
         if !view.find_records(Query::<NodeDrain>::all())?.is_empty() {
             longest = drain::deadline(&view)?;
         }
+
         let journal = self.journal.lock();
         for (id, _) in journal.involved() {
             let Some(service) = view.get::<Service>(id)? else {
@@ -363,6 +377,7 @@ impl PlanRunner {
                 let deadline = policy::deadline(&service).unwrap_or_default();
                 longest = longest.max(monitor.saturating_add(deadline));
             }
+
             view.each::<Task>(By::ServiceId(id.clone()), |task| {
                 if task.desired_state == task::READY {
                     longest = longest.max(start_delay(task));

@@ -23,7 +23,7 @@ use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 /// The time in which a node prepares, starts, completes or stops a task, or unmounts a volume.
 const STEP_TIME: Duration = Duration::from_secs(1);
 
-/// A piece of work that nodes have begun.
+/// An operation that a simulated node has begun, and that ends after [`STEP_TIME`].
 pub(super) enum Step {
     /// Brings a task to this state.
     Task { id: String, state: i32 },
@@ -39,10 +39,10 @@ impl AsRef<str> for Step {
     }
 }
 
-/// The control loop that plays all nodes.
+/// The control loop that simulates the agents of all nodes.
 #[derive(Default)]
 pub(super) struct SimulatedNodes {
-    /// By the time at which they end.
+    /// The operations in progress, by the time at which they end.
     steps: BTreeMap<Instant, Vec<Step>>,
 }
 
@@ -149,6 +149,8 @@ fn report_task(tx: &mut Tx, id: &str, state: i32) -> Result<(), StoreError> {
     if next != Some(state) || !is_ready(tx, &task.node_id)? {
         return Ok(());
     }
+
+    // A task is prepared only once its cluster volumes are attached to its node.
     if state == READY {
         for attachment in &task.volumes {
             let volume = tx.get::<Volume>(&attachment.id)?.unwrap_or_default();
@@ -157,6 +159,7 @@ fn report_task(tx: &mut Tx, id: &str, state: i32) -> Result<(), StoreError> {
             }
         }
     }
+
     let report = TaskReport {
         node_id: task.node_id.as_str().into(),
         task_id: task.id.clone(),
@@ -177,6 +180,7 @@ fn report_volume(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
             confirm_unpublished(tx, id, &status.node_id)?;
         }
     }
+
     for task in tx.find::<Task>(By::VolumeAttachment(id.to_owned()))? {
         report_task(tx, &task.id, READY)?;
     }

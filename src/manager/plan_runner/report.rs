@@ -26,13 +26,14 @@ const GROUPS_MAX: usize = 20;
 #[derive(Clone, Copy)]
 pub(super) struct States<'a> {
     pub baseline: &'a Baseline,
-    /// After the client's last request. It has the specs that a rollback may take back.
+    /// The state after the client's last request, with the specs that a rollback may later undo.
     pub requested: &'a ReadTx,
-    /// At rest.
+    /// The final state, once the controllers have nothing left to do.
     pub after: &'a ReadTx,
 }
 
-/// Completes a report that has only the refusal of a drain, or the quorum after a loss.
+/// Fills in the services, objects and verdict of `report`. The caller has already set the refusal of
+/// a drain, or the quorum after the loss of a node.
 pub(super) fn complete(
     report: &mut PlanReport,
     states: States<'_>,
@@ -48,6 +49,7 @@ pub(super) fn complete(
         missing_images,
         show_values,
     };
+
     report.fails = !report.refusal.is_empty() || !comparison.has_quorum;
     for (id, trace) in journal.involved() {
         let mut plan = comparison.service(id, trace)?;
@@ -71,6 +73,7 @@ pub(super) fn complete(
         }
     }
     report.services.sort_by(|a, b| a.name.cmp(&b.name));
+
     for ((kind, name), verb) in journal.objects() {
         report.objects.push(ObjectPlan {
             kind: kind.clone(),
@@ -117,6 +120,7 @@ impl Comparison<'_> {
         let Some(named) = new.as_ref().or(old.as_ref()) else {
             return Ok(ServicePlan::default());
         };
+
         let mut plan = ServicePlan {
             name: named.spec().annotations().name.clone(),
             serving_before: trace.serving_before,
@@ -136,6 +140,7 @@ impl Comparison<'_> {
                 }
             }
         }
+
         if let Some(service) = after.get::<Service>(id)? {
             let progress = Progress::of(after, &service, &self.nodes)?;
             let tasks = after.find::<Task>(By::ServiceId(service.id.clone()))?;
@@ -144,11 +149,13 @@ impl Comparison<'_> {
             plan.unplaced = self.waiting_replicas(&service, &tasks)?;
             plan.unplaced
                 .extend(self.unfilled_replicas(old.as_deref(), &service, progress)?);
+
             if !self.is_unaffected(&plan, old.as_deref(), &service, trace) {
                 plan.effects = effects(&plan, &service, trace);
             }
             plan.warnings = self.warnings(&plan, &service, progress)?;
         }
+
         data::describe(&mut plan, id, &baseline.view, after)?;
         Ok(plan)
     }
@@ -181,12 +188,15 @@ impl Comparison<'_> {
         let before = &self.states.baseline.view;
         let mut old_tasks = before.find::<Task>(By::ServiceId(id.to_owned()))?;
         old_tasks.retain(|task| task::is_runnable(task));
-        // If a replica was in the middle of a replacement, the task that served stands for it.
+
+        // A replica has two tasks during a replacement. The serving task sorts last, so the map
+        // keeps that one.
         old_tasks.sort_by_key(|task| task::is_serving(task));
         let by_replica: HashMap<_, _> = old_tasks
             .iter()
             .map(|task| (ReplicaKey::of(task), task))
             .collect();
+
         for task in tasks {
             if serves(self.states.after, task)?
                 && let Some(old) = by_replica.get(&ReplicaKey::of(task))
@@ -205,17 +215,20 @@ impl Comparison<'_> {
         if stage == Stage::Running {
             return Ok(false);
         }
+
         let baseline = self.states.baseline;
         let old = baseline.view.get::<Task>(&task.id)?;
         Ok(old.is_none_or(|old| Stage::of(&old, baseline.nodes.of_task(&old)) != stage))
     }
 
-    /// Explains the tasks that the action leaves waiting. At rest, each of them waits for good.
+    /// Explains the tasks that the action leaves waiting. The controllers have finished, so these
+    /// tasks would wait until an operator steps in.
     fn waiting_replicas(
         &self,
         service: &Service,
         tasks: &[Arc<Task>],
     ) -> Result<Vec<UnplacedReplicas>, StoreError> {
+        // Explaining a task may scan all nodes, so group the tasks that wait for the same reason.
         let mut groups = BTreeMap::new();
         for task in tasks {
             // A global service needs no replica on a node that is lost.
@@ -233,6 +246,7 @@ impl Comparison<'_> {
                 groups.entry(key).or_insert((0u64, task)).0 += 1;
             }
         }
+
         let mut by_reason = BTreeMap::<String, u64>::new();
         for (position, (count, task)) in groups.into_values().enumerate() {
             let reason = if !self.has_quorum {
@@ -246,6 +260,7 @@ impl Comparison<'_> {
             };
             *by_reason.entry(reason).or_default() += count;
         }
+
         let groups = by_reason.into_iter();
         Ok(groups
             .map(|(reason, replicas)| UnplacedReplicas { replicas, reason })
@@ -259,6 +274,7 @@ impl Comparison<'_> {
         service: &Service,
         progress: Progress,
     ) -> Result<Option<UnplacedReplicas>, StoreError> {
+        // The action is not to blame for slots that were already empty.
         let mut replicas = progress.unfilled();
         if let Some(old) = old {
             let baseline = self.states.baseline;
@@ -268,6 +284,7 @@ impl Comparison<'_> {
         if replicas == 0 {
             return Ok(None);
         }
+
         let reason = if Workload::of(service).goal == Goal::Held {
             "the release command has not succeeded"
         } else {
@@ -289,6 +306,7 @@ impl Comparison<'_> {
         for UnplacedReplicas { replicas, reason } in &plan.unplaced {
             warnings.push(format!("{replicas} cannot start: {reason}"));
         }
+
         if plan.moved > 0
             && let Some(dependency) = self.missing_dependency(service)?
         {
@@ -298,12 +316,15 @@ impl Comparison<'_> {
                 dependency.name
             ));
         }
+
         let binds =
             data_mounts(service.spec().task()).filter(|mount| mount.r#type() == mount::Type::Bind);
         let paths = changes::list(binds.map(|mount| mount.source.clone()));
         if plan.moved > 0 && !paths.is_empty() {
             warnings.push(format!("moves without the files in {paths}"));
         }
+
+        // The remaining warnings concern a new spec.
         if plan.verb() == PlanVerb::Keep {
             return Ok(warnings);
         }
@@ -319,15 +340,16 @@ impl Comparison<'_> {
 
     /// Returns a dependency without which the service runs once the copy is at rest.
     ///
-    /// The plan need not have shown the wait for it. Its containers stop at once, so a moved
-    /// replica can start just before its database stops.
+    /// The service need not have waited for that dependency in the copy. Simulated containers stop
+    /// at once, so a moved replica can start just before its database stops.
     fn missing_dependency(&self, service: &Service) -> Result<Option<Awaited>, StoreError> {
         let after = self.states.after;
         let tasks = after.find::<Task>(By::ServiceId(service.id.clone()))?;
         let Some(serving) = tasks.iter().find(|task| task::is_serving(task)) else {
             return Ok(None);
         };
-        // The wait of a covered task has no limit, so this finds what is still missing.
+        // A restart gives up waiting after a while, but a task whose predecessor still serves never
+        // does. Asking as such a task therefore finds the dependency however much time has passed.
         Readiness::at(time::now()).awaited_by(after, service, serving, /* is_covered */ true)
     }
 
@@ -359,6 +381,7 @@ impl Comparison<'_> {
         if !trace.is_requested {
             return Ok(None);
         }
+
         if self.gets_missing_image(&sent)? {
             let image = &sent.spec().task().container().image;
             return Ok(Some(format!(
@@ -369,6 +392,7 @@ impl Comparison<'_> {
             return with_names(after, &format!("the release command cannot start: {wait}"))
                 .map(Some);
         }
+
         let phase = Phase::of(&service);
         let outcome = if service.spec != sent.spec {
             "the update fails and is rolled back"
@@ -418,6 +442,7 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
         }
         return effects;
     }
+
     if trace.has_run_command {
         effects.push("the release command runs first".to_owned());
     }
@@ -426,7 +451,8 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
         return effects;
     }
 
-    // The node of an updated replica is often a choice between equals, so only a move is named.
+    // An update often picks among equally good nodes, so moves are only reported for a drain or a
+    // lost node.
     let is_single_restart =
         plan.serving_before == 1 && plan.fewest_serving == 0 && plan.replaced == 1;
     if plan.verb() == PlanVerb::Keep && plan.moved > 0 && !trace.is_requested {
@@ -438,6 +464,7 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
             "replicas are replaced",
         ));
     }
+
     let is_disturbed =
         plan.replaced > 0 || plan.fewest_serving < plan.serving_before.min(plan.serving_after);
     if is_disturbed && plan.fewest_serving > 0 {
@@ -448,6 +475,7 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
     } else if is_disturbed && plan.serving_before > 0 {
         effects.push("down for one restart".to_owned());
     }
+
     if stays_down(plan) {
         effects.push("stays down".to_owned());
     } else if plan.serving_after != plan.serving_before {
@@ -457,6 +485,7 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
             plan.serving_before
         ));
     }
+
     if effects.is_empty() && plan.verb() == PlanVerb::Update {
         effects.push("no replica is replaced".to_owned());
     }

@@ -37,6 +37,7 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         .mode(0o600)
         .open(path);
     let mut file = file.with_context(failure)?;
+
     let sections = tokio::join!(
         section("Versions", versions()),
         section("Docker", output_of("docker version")),
@@ -48,10 +49,12 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         section("Log", async { Ok(redact::log(&output_of(JOURNAL).await?)) }),
     );
     let text = redact::tokens(&<[String; 8]>::from(sections).join("\n"))?;
+
     // A partial file, as on a full disk, would be in the way of the next attempt.
     file.write_all(text.as_bytes())
         .inspect_err(|_| drop(std::fs::remove_file(path)))
         .with_context(failure)?;
+
     eprintln!(
         "Wrote {}. It names hosts, addresses and services; read it before you share it.",
         path.display()
@@ -82,7 +85,9 @@ async fn versions() -> Result<String> {
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="));
     let system = system.unwrap_or_default().trim_matches('"');
-    let (version, kernel) = (env!("CARGO_PKG_VERSION"), output_of("uname -srm").await?);
+
+    let version = env!("CARGO_PKG_VERSION");
+    let kernel = output_of("uname -srm").await?;
     Ok(format!("swarmctl {version}\n{system}\n{kernel}"))
 }
 
@@ -90,9 +95,8 @@ async fn versions() -> Result<String> {
 async fn flags(socket: &Path) -> Result<String> {
     let pid = UnixStream::connect(socket).await?.peer_cred()?.pid();
     let pid = pid.context("the manager's process is unknown")?;
-    Ok(redact::flags(&fs::read_to_string(format!(
-        "/proc/{pid}/cmdline"
-    ))?))
+    let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
+    Ok(redact::flags(&command_line))
 }
 
 fn settings() -> Result<String> {
@@ -106,6 +110,7 @@ async fn cluster_settings(socket: &Path) -> Result<String> {
     let mut client = ControlClient::new(control_socket(socket).await?);
     let response = client.list_clusters(ListClustersRequest::default()).await?;
     let cluster = response.into_inner().clusters.pop().unwrap_or_default();
+
     let spec = message_json(cluster.spec())?;
     let parts = ["orchestration", "raft", "dispatcher", "encryptionConfig"];
     Ok(parts
@@ -124,6 +129,7 @@ async fn diagnosis(socket: &Path) -> Result<String> {
     let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
     let request = DiagnoseRequest { with_metrics: true };
     let mut response = client.diagnose(request).await?.into_inner();
+
     response.findings.iter_mut().for_each(redact::finding);
     let metrics = std::mem::take(&mut response.metrics);
     Ok(format!("{:#}\n{metrics}", message_json(&response)?))

@@ -50,17 +50,21 @@ pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
         eprintln!("Sent a test notification.");
         return Ok(());
     }
+
     let least = if args.quiet {
         Severity::Warning
     } else {
         Severity::Note
     };
     let findings = report(context.channel.clone(), context.format, least).await?;
+
     match findings.iter().map(Finding::severity).max() {
         Some(Severity::Critical) => std::process::exit(EXIT_CRITICAL),
         Some(Severity::Warning) => std::process::exit(EXIT_WARNING),
-        _ if !args.quiet && std::io::stdout().is_terminal() => eprintln!("No problems found."),
-        _ => {}
+        Some(Severity::Note) | None => {}
+    }
+    if !args.quiet && std::io::stdout().is_terminal() {
+        eprintln!("No problems found.");
     }
     Ok(())
 }
@@ -76,6 +80,7 @@ pub async fn report(
         .diagnose(DiagnoseRequest::default())
         .await?
         .into_inner();
+
     let mut findings = response.findings;
     findings.retain(|finding| finding.severity() >= least);
     if format == Format::Json {
@@ -83,15 +88,14 @@ pub async fn report(
     } else {
         print_text(&findings.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
     }
-    for name in response
-        .unchecked_managers
-        .iter()
-        .filter(|_| least == Severity::Note)
-    {
-        eprintln!(
-            "Manager {} did not respond and was not checked.",
-            sanitize(name)
-        );
+
+    if least == Severity::Note {
+        for name in &response.unchecked_managers {
+            eprintln!(
+                "Manager {} did not respond and was not checked.",
+                sanitize(name)
+            );
+        }
     }
     Ok(findings)
 }
@@ -103,6 +107,7 @@ pub fn to_text(finding: &Finding) -> String {
     } else {
         severity.yellow()
     };
+
     let mut text = format!(
         "{severity} {}: {}",
         finding.check,

@@ -56,7 +56,9 @@ pub fn tokens(text: &str) -> Result<String, regex::Error> {
 }
 
 fn setting_value<'a>(name: &str, value: &'a str) -> &'a str {
-    let is_public = PUBLIC_SETTINGS.iter().any(|it| name.starts_with(it));
+    let is_public = PUBLIC_SETTINGS
+        .iter()
+        .any(|prefix| name.starts_with(prefix));
     if is_public { value } else { OMITTED }
 }
 
@@ -79,7 +81,8 @@ fn toml_text(value: &DeValue) -> String {
         DeValue::String(text) => text.to_string(),
         DeValue::Integer(number) => number.to_string(),
         DeValue::Array(items) => {
-            Vec::from_iter(items.iter().map(|item| toml_text(item.get_ref()))).join(" ")
+            let texts: Vec<String> = items.iter().map(|item| toml_text(item.get_ref())).collect();
+            texts.join(" ")
         }
         _ => OMITTED.to_owned(),
     }
@@ -87,14 +90,18 @@ fn toml_text(value: &DeValue) -> String {
 
 /// Lists the flags of a command line whose words each end with a null byte.
 pub fn flags(command_line: &str) -> String {
-    let (mut text, mut name) = (String::from("swarmd"), "");
+    let mut text = String::from("swarmd");
+    let mut name = "";
     for word in command_line.split_terminator('\0').skip(1) {
         let mut value = Some(word);
         if let Some(flag) = word.strip_prefix("--") {
             let mut parts = flag.splitn(2, '=');
-            (name, value) = (parts.next().unwrap_or_default(), parts.next());
+            name = parts.next().unwrap_or_default();
+            value = parts.next();
             text += &format!("\n  --{name}");
         }
+
+        // A flag's name applies to one value only, so any further word is omitted.
         if let Some(value) = value {
             text += &format!(" {}", setting_value(std::mem::take(&mut name), value));
         }
@@ -112,21 +119,25 @@ pub fn log(journal: &str) -> String {
         }
         event(json_event_text(line).as_deref().unwrap_or(line))
     });
-    Vec::from_iter(lines).join("\n")
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Redacts a line of the form `TIME LEVEL TARGET: MESSAGE FIELD=VALUE...`. A value may contain
 /// anything, so the line ends at the first field that is not public.
 fn event(line: &str) -> Option<String> {
     let mut words = line.split_whitespace();
-    let (time, level, target) = (words.next()?, words.next()?, words.next()?);
+    let time = words.next()?;
+    let level = words.next()?;
+    let target = words.next()?;
     time.parse::<jiff::Timestamp>().ok()?;
+
     let is_ours = ["swarm", "raft", "audit:"]
         .iter()
-        .any(|it| target.starts_with(it));
+        .any(|prefix| target.starts_with(prefix));
     if !is_ours || !["INFO", "WARN", "ERROR"].contains(&level) {
         return None;
     }
+
     let (module, _) = target
         .trim_start_matches("swarm_manager::")
         .split_once(':')?;
@@ -149,6 +160,7 @@ fn json_event_text(line: &str) -> Option<String> {
     let [time, level, target] = ["timestamp", "level", "target"].map(|key| event[key].as_str());
     let mut fields = event["fields"].as_object()?.clone();
     let message = fields.remove("message")?;
+
     let mut text = format!("{} {} {}: {}", time?, level?, target?, message.as_str()?);
     text.extend(
         fields

@@ -102,6 +102,7 @@ impl DockerCli {
         if self.has_detach {
             command.arg("--detach=true");
         }
+
         command.arg("--").arg(&args.stack).stdin(Stdio::inherit());
         command.output().await.context(CANNOT_RUN)
     }
@@ -113,6 +114,7 @@ fn deploy_command(socket: &str) -> Command {
     for variable in TLS_VARIABLES {
         command.env_remove(variable);
     }
+
     // Version 20.10 can be configured to deploy stacks to Kubernetes, whatever its host is.
     command.env("DOCKER_STACK_ORCHESTRATOR", "swarm");
     command.kill_on_drop(true);

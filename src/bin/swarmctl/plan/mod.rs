@@ -99,6 +99,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
             if nodes.is_empty() {
                 return lose_each_node(context).await;
             }
+
             let mut node_ids = Vec::new();
             for node in &nodes {
                 node_ids.push(resolve::node(context, node).await?.id);
@@ -117,6 +118,7 @@ pub async fn preview_drain(context: &Context, request: DrainNodeRequest) -> Resu
     let Ok(result) = tokio::time::timeout(DRAIN_PREVIEW_TIMEOUT, plan).await else {
         bail!("it takes more than {} s", DRAIN_PREVIEW_TIMEOUT.as_secs());
     };
+
     let report = result?;
     eprint!("{}{}", text::effects(&report), text::caveats(&report));
     eprintln!("{}.", text::node_summary(&report));
@@ -138,6 +140,7 @@ fn print(format: Format, report: &PlanReport, summary: &str) -> Result<()> {
             print_line(format!("{summary}. Nothing was changed."))?;
         }
     }
+
     if !report.fails {
         return Ok(());
     }
@@ -162,6 +165,7 @@ async fn lose_each_node(context: &mut Context) -> Result<()> {
     let mut nodes = resolve::nodes(context).await?;
     nodes.retain(|node| !is_down(node));
     nodes.sort_by_cached_key(node_display_name);
+
     let total = nodes.len() as u64;
     let mut progress = Progress::new("nodes tried");
     let mut losses = Vec::new();
@@ -205,20 +209,24 @@ fn print_losses(format: Format, losses: &[Loss]) -> Result<()> {
         }
         return print_json(&entries);
     }
+
     for Loss { node_name, report } in losses {
         print_line(format!(
             "Without {node_name}: {}",
             text::node_summary(report)
         ))?;
+
+        let mut services = report.services.iter();
         let has_warnings =
-            !report.warnings.is_empty() || report.services.iter().any(|it| !it.warnings.is_empty());
+            !report.warnings.is_empty() || services.any(|service| !service.warnings.is_empty());
         if report.fails || has_warnings {
             for line in text::effects(report).lines() {
                 print_line(format!("  {line}"))?;
             }
         }
     }
-    // These describe the cluster before a loss, so one plan speaks for all.
+
+    // The caveats describe the cluster before the loss, so they are the same in every plan.
     if let Some(loss) = losses.last() {
         print_text(&text::caveats(&loss.report))?;
     }

@@ -46,6 +46,7 @@ pub async fn plan_deploy(
         show_values,
     };
     let mut session = Session::start(context, action).await?;
+
     let first_step = with_spinner("Copying the cluster", session.receive()).await?;
     let plan_response::Step::DockerSocket(socket) = first_step else {
         bail!(UNEXPECTED);
@@ -57,6 +58,7 @@ pub async fn plan_deploy(
          command on the manager's host, outside any container",
         sanitize(&socket)
     );
+
     let output = tokio::select! {
         output = docker.deploy(&socket, args) => output?,
         // The manager says nothing meanwhile, unless it gives the plan up.
@@ -86,6 +88,7 @@ pub async fn plan_deploy(
         }
         return Ok(report);
     }
+
     let was_killed = output.status.code().is_none();
     let has_sent_writes = !report.services.is_empty()
         || !report.objects.is_empty()
@@ -95,6 +98,7 @@ pub async fn plan_deploy(
         "`docker stack deploy` failed ({}); nothing was changed",
         output.status
     );
+
     let last_line = stderr.trim_end().lines().next_back();
     report.refusal = last_line.unwrap_or("docker gave no reason").to_owned();
     report.fails = true;
@@ -126,6 +130,7 @@ impl Session {
         let (requests, queue) = mpsc::channel(1);
         let step = Some(plan_request::Step::Start(action));
         requests.send(PlanRequest { step }).await?;
+
         let mut client =
             PlansClient::new(context.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         match client.plan(ReceiverStream::new(queue)).await {
@@ -148,7 +153,9 @@ impl Session {
 
     async fn receive(&mut self) -> anyhow::Result<plan_response::Step> {
         let response = self.responses.message().await?;
-        response.and_then(|it| it.step).context(UNEXPECTED)
+        response
+            .and_then(|response| response.step)
+            .context(UNEXPECTED)
     }
 
     async fn result(&mut self) -> anyhow::Result<PlanResult> {

@@ -7,6 +7,7 @@ use swarm_manager::cli::output::sanitize;
 pub fn effects(report: &PlanReport) -> String {
     let name_lengths = report.services.iter().map(|service| service.name.len());
     let name_width = name_lengths.max().unwrap_or(0);
+
     let mut lines = Vec::new();
     for service in &report.services {
         lines.extend(service_lines(service, name_width));
@@ -15,6 +16,7 @@ pub fn effects(report: &PlanReport) -> String {
         let sign = sign(object.verb());
         lines.push(format!("{sign} {} {}", object.kind, object.name));
     }
+
     if let Some(quorum) = &report.quorum {
         lines.push(quorum_line(quorum));
     }
@@ -36,6 +38,7 @@ pub fn caveats(report: &PlanReport) -> String {
     for problem in &report.existing_problems {
         lines.push(format!("  {problem}"));
     }
+
     if !report.assumptions.is_empty() {
         lines.push(format!("Assumed: {}.", report.assumptions.join(", ")));
     }
@@ -49,7 +52,7 @@ pub fn deploy_summary(report: &PlanReport) -> String {
         report
             .services
             .iter()
-            .filter(|it| it.verb() == verb)
+            .filter(|service| service.verb() == verb)
             .count()
     };
     format!(
@@ -78,10 +81,12 @@ fn service_lines(service: &ServicePlan, name_width: usize) -> Vec<String> {
             details.push(phrases.join("; "));
         }
     }
+
     let mut details = details.into_iter();
     let first = details.next().unwrap_or_default();
     let sign = sign(service.verb());
     let mut lines = vec![format!("{sign} {:name_width$}  {first}", service.name)];
+
     let indent = " ".repeat(name_width + 2);
     for detail in details {
         lines.push(format!("{indent}  {detail}"));
