@@ -15,7 +15,7 @@ use crate::services::model::rollout::dependencies::{Awaited, RESTART_WAIT_MAX, R
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::volumes::spec::{data_mounts, local_volumes};
 use crate::services::model::wait::{Stage, Waits};
-use crate::services::model::workload::{Goal, Phase, Workload};
+use crate::services::model::workload::{Goal, Phase, Workload, iteration};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of groups of waiting tasks that are explained for one service. Each may need a
@@ -173,7 +173,7 @@ impl Comparison<'_> {
         let was_sent_unchanged = trace.is_requested && plan.verb() == PlanVerb::Keep;
         let was_unsettled = self.states.baseline.unsettled_ids.contains(&service.id);
         let has_run_again =
-            trace.has_run_command || old.is_some_and(|old| old.job_status != service.job_status);
+            trace.has_run_command || old.is_some_and(|old| iteration(old) != iteration(service));
         let is_disturbed = plan.replaced > 0 || plan.fewest_serving < plan.serving_before;
         was_sent_unchanged && was_unsettled && !has_run_again && !is_disturbed
     }
