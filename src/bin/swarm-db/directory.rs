@@ -71,6 +71,7 @@ impl Directory {
                 unsealed: None,
             });
         }
+
         let unsealed = unseal(path, passphrase)?;
         let dir = StateDir::open_shared(unsealed.as_ref().map_or(path, TempDir::path))?;
         let ring = NodeKey::read(&dir, keys)?.ring()?;

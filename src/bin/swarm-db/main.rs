@@ -118,6 +118,7 @@ fn main() -> ExitCode {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     #[cfg(feature = "failpoints")]
     crash::arm_failpoints();
+
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         // clap would exit with 2, which a script would take for corruption.
@@ -126,6 +127,7 @@ fn main() -> ExitCode {
             return ExitCode::from(u8::from(error.use_stderr()));
         }
     };
+
     let outcome = match cli.command {
         Command::Inspect(args) => inspect::run(&args),
         Command::Verify(args) => verify::run(&args),
@@ -149,6 +151,7 @@ fn main() -> ExitCode {
             print_completion::<Cli>(shell, "swarm-db").map(|()| Outcome::Success)
         }
     };
+
     let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
     exit_code.unwrap_or_else(|error| {
         eprintln!("Error: {}", error_chain(&error));

@@ -15,6 +15,7 @@ use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
     let dir = inspection.dir();
     dir.check_links()?;
+
     let certificates = dir.certificates();
     let key_file = KeyFile::new(&certificates, NodeKey::read(dir, unlock_keys)?.kek);
     let error_context = |path: &std::path::Path| {
@@ -23,21 +24,25 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
             path.display()
         )
     };
+
     let root_path = tls::root_path(&certificates);
     let roots = fs::read(&root_path).with_context(|| error_context(&root_path))?;
     let root = RootCa::from_roots(&roots, time::system_now())
         .with_context(|| error_context(&root_path))?;
+
     let path = key_file.certificate_path();
     let cert_and_key = key_file.peek().with_context(|| error_context(&path))?;
     cert_and_key
         .key
         .validate()
         .with_context(|| error_context(&key_file.key_path()))?;
+
     // A backup is started with --force-new-cluster, which accepts an expired certificate.
     let expiry = Expiry::ignore_if(inspection.is_backup());
     let chain = root
         .verify_with(&cert_and_key.certificate_pem, time::system_now(), expiry)
         .with_context(|| error_context(&path))?;
+
     let subject = chain.leaf().node_subject()?;
     if let Part::Read(LogReport {
         member: Some(owner),

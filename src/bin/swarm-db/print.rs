@@ -146,6 +146,7 @@ impl<W: Write> Document<W> {
                 write!(self.out, "{quoted}:")?
             }
         }
+
         if !self.is_yaml {
             write!(self.out, "{}", &collection.brackets()[..1])?;
         }
@@ -164,6 +165,7 @@ impl<W: Write> Document<W> {
             let indent = self.indent();
             return self.write_indented(&text, &indent, &indent);
         }
+
         let quoted = serde_json::to_string(key)?;
         write!(self.out, "{quoted}:")?;
         Ok(serde_json::to_writer(&mut self.out, value)?)
@@ -174,8 +176,11 @@ impl<W: Write> Document<W> {
         self.write_separator()?;
         if self.is_yaml {
             let indent = self.indent();
-            let (first, rest) = (format!("{indent}- "), format!("{indent}  "));
-            return self.write_indented(&yaml(value)?, &first, &rest);
+            return self.write_indented(
+                &yaml(value)?,
+                &format!("{indent}- "),
+                &format!("{indent}  "),
+            );
         }
         Ok(serde_json::to_writer(&mut self.out, value)?)
     }
@@ -185,6 +190,7 @@ impl<W: Write> Document<W> {
         let Some(level) = self.open_levels.pop() else {
             return Ok(());
         };
+
         let is_root = self.open_levels.is_empty();
         let brackets = level.collection.brackets();
         match (self.is_yaml, level.is_empty) {
@@ -194,6 +200,7 @@ impl<W: Write> Document<W> {
             (false, true) => write!(self.out, "{}", &brackets[1..]),
             (false, false) => write!(self.out, "\n{}", &brackets[1..]),
         }?;
+
         if is_root && !self.is_yaml {
             writeln!(self.out)?;
         }
@@ -206,6 +213,7 @@ impl<W: Write> Document<W> {
         let Some(level) = self.open_levels.last_mut() else {
             return Ok(());
         };
+
         let is_first = std::mem::replace(&mut level.is_empty, false);
         match (self.is_yaml, is_first) {
             (false, true) => writeln!(self.out),

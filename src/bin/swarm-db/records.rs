@@ -15,7 +15,8 @@ const LISTED_MAX: usize = 2;
 /// The table in which all records are encoded.
 pub const RAW_TABLE: Table = Table::Resource;
 
-/// Summarizes an object or a record. The summary has no secrets, and no errors that may quote one.
+/// Summarizes an object or a record. The summary has no secrets, and no error that may quote a
+/// secret.
 pub fn summarize(object: &AnyObject) -> ObjectLine {
     let mut line = line(object);
     if let Some(table) = RecordTable::of(object) {
@@ -113,6 +114,7 @@ fn describe_history(row: Row, summary: &mut ObjectLine) -> Option<String> {
             (subject, "earlier changes have expired".to_owned())
         }
     };
+
     let record = row.record();
     summary.name = format!("{subject}@{}", record.index);
     summary.version = record.index;

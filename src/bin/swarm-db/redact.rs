@@ -28,12 +28,15 @@ const SECRET_FIELDS: [&str; 9] = [
 ];
 
 /// Converts an object or a record to protobuf's canonical JSON, redacted unless `show_secrets` is
-/// set. The login to a registry always is.
+/// set. The password of a registry login is always redacted.
 pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value> {
-    let decoded = decode_dynamic(object).and_then(|it| output::dynamic_json(&it.ok()?).ok());
+    let decoded =
+        decode_dynamic(object).and_then(|record| output::dynamic_json(&record.ok()?).ok());
     let Some(mut payload) = decoded else {
         return raw_json(object, show_secrets);
     };
+
+    // Some records embed an encoded object, which must be decoded before it can be redacted.
     let embedded = |inner: Option<AnyObject>, bytes: &[u8]| match inner {
         Some(inner) => raw_json(&inner, show_secrets),
         None => Ok(opaque(bytes, show_secrets)),
@@ -46,6 +49,7 @@ pub fn object_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Val
         let node = AnyObject::decode(Table::Node, &record.node);
         payload["node"] = embedded(node.ok(), &record.node)?;
     }
+
     if !show_secrets {
         redact(&mut payload, false);
     }
@@ -66,11 +70,13 @@ pub fn raw_json(object: &AnyObject, show_secrets: bool) -> anyhow::Result<Value>
         }
         _ => output::object_json(object)?,
     };
+
     if let AnyObject::Node(node) = object {
         for (name, value) in pair::fields(node) {
             json["pair"][name] = value.into();
         }
     }
+
     let is_login = matches!(object, AnyObject::Secret(secret) if login_registry(secret).is_some());
     if !show_secrets || is_login {
         let has_payload = matches!(object.table(), Table::Secret | Table::Config);

@@ -33,9 +33,12 @@ impl Source {
             return Source::from_state_directory(path, keys)
                 .with_context(|| format!("cannot restore the state directory {}", path.display()));
         }
+
+        // The swarm directory of a paired Engine holds a copy of the manager's newest backup.
         let mirror = mirror::find(path)?;
         let path = mirror.as_ref().map_or(path, |mirror| mirror.path.as_path());
         reject_docker(path)?;
+
         let inside = list(path).unwrap_or_default();
         if !path.join("BACKUP").exists()
             && let Some(newest) = inside.iter().rfind(|backup| !backup.name.partial)
@@ -46,6 +49,7 @@ impl Source {
                 newest.path.display()
             );
         }
+
         Ok(Source {
             backup: Backup::open(path, passphrase)?,
             scratch: None,
@@ -59,6 +63,7 @@ impl Source {
             !is_incomplete(&state),
             "its manager had not caught up after joining; use a backup, or another manager's copy"
         );
+
         let key = NodeKey::read(state.dir(), keys)?;
         let ring = key.ring()?;
         let scratch =
@@ -72,10 +77,12 @@ impl Source {
             back_up_stopped(state.dir(), &ring, &options, observer)
         })?;
         let mut backup = result.written;
+
         // No manifest shows whether the copy has all its certificates. Check them in the backup,
         // where they may have expired.
         let written = Directory::open(&backup.path, keys, None)?;
         crate::node_files::check(&written, keys)?;
+
         // `swarmctl cluster recover` must show the age of the data, not that of this backup.
         if let Some(written_at) = last_write(state.dir()) {
             backup.header.created_unix_s = time::from_system(written_at).seconds;

@@ -37,6 +37,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     if let Ok(source) = crate::directory::Directory::open(&args.dir, &unlock_keys, None) {
         source.warn_if_incomplete();
     }
+
     let passphrase = args.passphrase.read()?;
     let options = OfflineBackupOptions {
         directory: &args.to,
@@ -44,6 +45,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         locked: key.kek.key().is_some(),
     };
     let result = ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
+
     if result.replayed_entries > 0 {
         eprintln!(
             "applied {} log entries to the backup, {} of them not known to be committed",

@@ -88,6 +88,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         Some(file) => Directory::open(&args.second, &unlock::read(file)?, passphrase.as_ref())?,
         None => Directory::open(&args.second, &keys, passphrase.as_ref())?,
     };
+
     // If the reader of the output goes away, the comparison stops and this value is returned. That
     // usually happens only to long output, which means that there were differences.
     let mut outcome = Outcome::Different;
@@ -132,6 +133,7 @@ fn print_table(
     let summaries =
         for_each_difference(first, second, args.show_secrets, |row| list.add(row, cells))?;
     list.end()?;
+
     let rows = summaries.iter().map(|summary| {
         cells![
             summary.table,
@@ -157,6 +159,7 @@ fn print_document(
     document.begin_list("differences")?;
     let summaries =
         for_each_difference(first, second, args.show_secrets, |row| document.item(row))?;
+
     document.end()?;
     document.field("tables", &summaries)?;
     document.end()?;
@@ -167,8 +170,11 @@ fn cells(row: &DiffRow) -> Vec<String> {
     let paths = row.fields.iter().map(|field| field.path.clone());
     let paths = print::join_first(LISTED_FIELDS_MAX, paths);
     let fields = row.reason.as_ref().unwrap_or(&paths);
+
     // The ID of a record only repeats its name, or is a hash of it.
-    let is_record = RecordTable::ALL.iter().any(|it| it.name() == row.table);
+    let is_record = RecordTable::ALL
+        .iter()
+        .any(|table| table.name() == row.table);
     let id = if is_record { "-" } else { &row.id };
     cells![row.change, row.table, id, row.name, fields]
 }
@@ -184,14 +190,16 @@ fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::
             ..DiffRow::default()
         }
     };
+
     Ok(match difference {
         Difference::Added(object) => make_row("added", object),
         Difference::Removed(object) => make_row("removed", object),
         Difference::Changed { old, new } => {
             let mut row = make_row("changed", new);
             row.fields = changed_fields(old, new, show_secrets)?;
-            let unknown = || "fields that this release does not know".into();
-            row.reason = row.fields.is_empty().then(unknown);
+            if row.fields.is_empty() {
+                row.reason = Some("fields that this release does not know".into());
+            }
             row
         }
         Difference::Unreadable { side, reason } => DiffRow {
@@ -209,11 +217,19 @@ fn changed_fields(
     new: &AnyObject,
     show_secrets: bool,
 ) -> anyhow::Result<Vec<Field>> {
-    let both = |show| anyhow::Ok([object_json(old, show)?, object_json(new, show)?]);
-    let (unredacted, shown) = (both(true)?, both(show_secrets)?);
+    let unredacted = [object_json(old, true)?, object_json(new, true)?];
+    let shown = [
+        object_json(old, show_secrets)?,
+        object_json(new, show_secrets)?,
+    ];
+
     let mut differences = Vec::new();
-    let (unredacted, shown) = (unredacted.each_ref(), shown.each_ref());
-    compare("", unredacted, shown, &mut differences);
+    compare(
+        "",
+        unredacted.each_ref(),
+        shown.each_ref(),
+        &mut differences,
+    );
     Ok(differences)
 }
 
@@ -223,6 +239,8 @@ fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences:
     if unredacted[0] == unredacted[1] {
         return;
     }
+
+    // Stop at a value that is redacted as a whole, because its keys may be secret too.
     let ([Value::Object(old), Value::Object(new)], [Value::Object(_), Value::Object(_)]) =
         (unredacted, shown)
     else {
@@ -233,6 +251,7 @@ fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences:
         });
         return;
     };
+
     for name in BTreeSet::from_iter(old.keys().chain(new.keys())) {
         let path = match path {
             "" => name.clone(),

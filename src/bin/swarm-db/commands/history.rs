@@ -31,8 +31,10 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let (read, request) = (&args.read, args.list.request());
+    let read = &args.read;
+    let request = args.list.request();
     reject_docker(&read.dir)?;
+
     let (text, json) = read_offline(&read.dir, &read.unlock, &read.passphrase, |view| {
         if !args.diff {
             return args.list.render(&query::list(view, &request)?);
@@ -44,6 +46,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             }
         })
     })?;
+
     print::result(read.format, &json, |out| out.write_all(text.as_bytes()))?;
     Ok(Outcome::Success)
 }

@@ -14,6 +14,7 @@ use swarm_manager::storage::{AnyObject, StoreError, Table, records};
 /// indexes, because data from a later release must not fail a backup or a salvage.
 pub fn check(inspection: &Inspection) -> Result<Report, StoreError> {
     let mut report = inspection.check()?;
+
     inspection.each_object(crate::records::RAW_TABLE, |row| {
         if let Ok(row) = row
             && let Some(Err(reason)) = records::decode_dynamic(&row)
@@ -23,6 +24,7 @@ pub fn check(inspection: &Inspection) -> Result<Report, StoreError> {
         }
         ControlFlow::Continue(())
     })?;
+
     inspection.each_object(Table::Task, |row| {
         if let Ok(AnyObject::Task(task)) = &row {
             for label in unreadable_labels(task) {
@@ -47,6 +49,7 @@ pub fn json(report: &Report) -> Value {
             "text": fault.to_string(),
         })
     });
+
     json!({
         "clean": report.is_clean(),
         "objects": Map::from_iter(objects),
@@ -57,11 +60,13 @@ pub fn json(report: &Report) -> Value {
 }
 
 pub fn text(report: &Report) -> String {
-    let (objects, entries) = (report.objects.total(), report.index_entries);
+    let objects = report.objects.total();
+    let entries = report.index_entries;
     let mut text = format!("{objects} objects, {entries} index entries\n");
     for fault in &report.faults {
         let _ = writeln!(text, "{fault}");
     }
+
     let listed = report.faults.len() as u64;
     let _ = match (report.fault_count, report.fault_count - listed) {
         (0, _) => writeln!(text, "indexes are consistent"),

@@ -165,6 +165,7 @@ fn print_objects(
         list.add(&abbreviate(kind, line), |line| kind.cells(line))
     })?;
     list.end()?;
+
     for reason in &listing.errors {
         writeln!(out, "unreadable: {reason}")?;
     }
@@ -174,6 +175,7 @@ fn print_objects(
     if let Some(error) = listing.scan_error {
         writeln!(out, "scan aborted: {error}")?;
     }
+
     match count.saturating_sub(listing.visited as u64) {
         0 => Ok(()),
         more => Ok(writeln!(out, "and {more} more; --limit 0 lists all")?),
@@ -191,8 +193,10 @@ fn abbreviate(kind: Kind, line: &ObjectLine) -> ObjectLine {
     line
 }
 
-/// Returns the line or error of a row, if it is listed under `kind`. The encoding of records is not
-/// listed, and an unreadable row is listed under its table.
+/// Returns the summary or the read error of a row, if the row is listed under `kind`.
+///
+/// Records are stored as `Resource` objects, but are listed only under their own kind. An
+/// unreadable row has no known kind of record, so it is listed under the table that stores it.
 fn line_under(
     kind: Kind,
     row: Result<AnyObject, StoreError>,
@@ -212,6 +216,7 @@ fn count_objects(inspection: &Inspection, kind: Kind) -> Result<u64, StoreError>
     {
         return inspection.count(table);
     }
+
     let mut count = 0;
     kind.scan(inspection, |row| {
         count += u64::from(line_under(kind, row).is_some());
@@ -241,7 +246,8 @@ fn list_objects(
     limit: usize,
     mut print: impl FnMut(&ObjectLine) -> io::Result<()>,
 ) -> io::Result<Listing> {
-    let (mut listing, mut print_result) = (Listing::default(), Ok(()));
+    let mut listing = Listing::default();
+    let mut print_result = Ok(());
     let scan_result = kind.scan(inspection, |object| {
         let Some(line) = line_under(kind, object) else {
             return ControlFlow::Continue(());
@@ -257,6 +263,7 @@ fn list_objects(
         }
         continue_if(print_result.is_ok() && listing.visited < limit)
     });
+
     listing.scan_error = scan_result.err();
     print_result.map(|()| listing)
 }
@@ -317,12 +324,14 @@ fn print_document(
 ) -> anyhow::Result<()> {
     let mut document = Document::map(out, format)?;
     document.field("summary", report)?;
+
     document.begin_map("tables")?;
     for kind in Kind::all() {
         document.begin_map(kind.name())?;
         document.begin_list("objects")?;
         let mut listing = list_objects(inspection, kind, limit, |line| document.item(line))?;
         document.end()?;
+
         // A failed scan also fails the count, with the same error.
         let count = count_objects(inspection, kind);
         listing
@@ -332,6 +341,7 @@ fn print_document(
         document.field("count", &count.unwrap_or(0))?;
         document.end()?;
     }
+
     document.end()?;
     Ok(document.end()?)
 }

@@ -68,6 +68,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             range.start()
         );
     }
+
     let limit = if args.limit == 0 {
         usize::MAX
     } else {
@@ -82,6 +83,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         }
         Ok(list.end()?)
     })?;
+
     // raft-engine silently truncates a log at corruption, so check for that separately.
     if let Some(corruption) = inspection.log_corruption()? {
         eprintln!("later entries are missing: {corruption}");

@@ -19,7 +19,7 @@ use swarm_manager::storage::{AnyObject, RecordTable, StoreError, Table};
 /// Columns of a list of objects.
 const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
 
-/// The subject of a list.
+/// The kind of row that a command lists or prints.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Kind {
     Objects(Table),
@@ -210,6 +210,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
         let index = index_by_name(index)?;
         check_lookup(kind.table(), index, args.value.as_deref())?;
     }
+
     let inspection = args.common.open()?;
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
@@ -256,9 +257,13 @@ fn find(inspection: &Inspection, kind: Kind, name_or_id: &str) -> anyhow::Result
     {
         return Ok(object);
     }
-    let (mut last_match, mut match_count, mut read_error) = (None, 0u64, None);
+
+    let mut last_match = None;
+    let mut match_count = 0u64;
+    let mut read_error = None;
     each_named(inspection, kind, name_or_id, |object| {
-        // An unreadable row that an index leads to has the name. One that a scan meets need not.
+        // Objects are found through the name index, so even an unreadable row is a match. Records
+        // are found by a scan, where an unreadable row may have any name.
         if object.is_ok() || matches!(kind, Kind::Objects(_)) {
             match_count += 1;
         }
@@ -268,6 +273,7 @@ fn find(inspection: &Inspection, kind: Kind, name_or_id: &str) -> anyhow::Result
         }
         ControlFlow::Continue(())
     })?;
+
     match (last_match, read_error) {
         (Some(object), _) if match_count == 1 => Ok(object),
         (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", kind.name()),

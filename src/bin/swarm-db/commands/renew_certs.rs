@@ -28,10 +28,12 @@ pub struct Args {
 /// Renews the certificate and prints its validity period.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&args.dir)?;
-    let (keys, clock) = (args.unlock.read()?, Clock::system());
+    let keys = args.unlock.read()?;
+    let clock = Clock::system();
     let passphrases = CaPassphrases::from_env()?;
     let engine = InvalidEngineCertificate::find(&engine_data_root(&args.dir), &clock);
     let renewal = renew_certificate(&args.dir, engine, &keys, &passphrases, &clock)?;
+
     let format_time = time::rfc3339_secs;
     let before = match renewal.before {
         Some((from, to)) => format!(

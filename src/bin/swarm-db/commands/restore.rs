@@ -43,6 +43,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     } = Source::open(&args.backup, args.passphrase.read()?.as_ref(), &keys)?;
     let ring = NodeKey::of_backup(&backup, &keys)?.ring()?;
     warn_if_ca_passphrase_missing(&backup.manifest);
+
+    // Finish every step in the staging directory, so that a failure leaves the target empty.
     let staging =
         ByteProgress::track(|observer| backup::restore(&backup, &args.dir, &ring, observer))?;
     let addresses = backup.manifest.addresses();
@@ -50,6 +52,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let advice = adopted.advice(staging.path(), &backup.manifest)?;
     let next = start_remedy(staging.path())?;
     staging.commit()?;
+
     let _ = io::stdout().write_all(report(&backup, adopted, &advice, next, &args.dir).as_bytes());
     Ok(Outcome::Success)
 }
@@ -63,6 +66,7 @@ fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir
         header.applied,
         dir.display()
     );
+
     let origin = &manifest.address;
     if let Adopted::Known(own) = adopted
         && own.to_string() != *origin
@@ -74,6 +78,7 @@ fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir
         );
     }
     text.push_str(advice);
+
     if manifest.members.len() > 1 {
         let others = manifest.members.len() - 1;
         let _ = writeln!(
@@ -87,6 +92,7 @@ fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir
              backup\n",
         );
     }
+
     let _ = writeln!(text, "next, {}", next.advice(dir));
     text
 }
