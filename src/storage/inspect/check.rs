@@ -131,16 +131,19 @@ pub fn check(view: &View) -> Result<Report, StoreError> {
     let mut report = Report::default();
     let expected = compute_expected(view, empty.clone(), &mut report)?;
     let actual = read_stored(view, empty, &mut report)?;
+
     compare_counts(&expected, &actual, &mut report);
     compare_service_tasks(&expected, &actual, &mut report);
     compare_resource_names(&expected, &actual, &mut report);
 
+    // Scan an index again only if its checksum differs, to find the affected objects.
     let index_ids = expected.checksums.keys().chain(actual.checksums.keys());
     for index in HashSet::<&IndexId>::from_iter(index_ids) {
         if expected.checksums.get(index) != actual.checksums.get(index) {
             locate_faults(view, *index, &mut report)?;
         }
     }
+
     report.objects = expected.objects;
     Ok(report)
 }
@@ -171,6 +174,7 @@ fn read_stored(
     report: &mut Report,
 ) -> Result<DerivedData, StoreError> {
     data.objects = records::read_table_counts(view)?;
+
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[]);
         while let Some((key, value)) = entries.next_row()? {
@@ -215,6 +219,7 @@ impl DerivedData {
                 self.add_entry(family, &key, &value);
             }
         }
+
         if let AnyObject::Task(task) = object {
             let service = task.service_id.clone();
             self.service_tasks.entry(service).or_default().add(task);
@@ -235,9 +240,11 @@ fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreE
         let value = if key.is_unique() { object.id() } else { "" };
         entries.push((key.family(), disk, value.into()));
     }
+
     let names = summary::name_keys(object);
     if !names.is_empty() {
-        let (key, value) = (records::names_key(object), records::encode_names(&names));
+        let key = records::names_key(object);
+        let value = records::encode_names(&names);
         entries.push((ColumnFamily::Idx, key, value));
     }
     Ok(entries)
@@ -264,6 +271,7 @@ fn compare_service_tasks(expected: &DerivedData, actual: &DerivedData, report: &
             Some(_) => fault(id, FaultKind::Wrong),
         }
     }
+
     for id in actual.service_tasks.keys() {
         if !expected.service_tasks.contains_key(id) {
             fault(id, FaultKind::Unexpected);
@@ -277,6 +285,7 @@ fn compare_resource_names(expected: &DerivedData, actual: &DerivedData, report: 
             report.add(Table::Resource, &owners[0], "name", FaultKind::Missing);
         }
     }
+
     for (name, recorded) in &actual.resource_names {
         let owners = expected.resource_names.get(name);
         for id in recorded {
@@ -296,6 +305,8 @@ fn locate_faults(view: &View, index: IndexId, report: &mut Report) -> Result<(),
         report.add(Table::Cluster, "", place, FaultKind::Unexpected);
         return Ok(());
     };
+
+    // Every entry that an object should have must be stored.
     let mut stored = rows::scan(view, table);
     while let Some((row, sealed)) = stored.next_row()? {
         let Ok(object) = rows::open_object(view.db(), row, sealed) else {
@@ -314,6 +325,8 @@ fn locate_faults(view: &View, index: IndexId, report: &mut Report) -> Result<(),
             }
         }
     }
+
+    // Every stored entry must belong to an object.
     let mut entries = view.rows_with_prefix(family, &[table_number, kind]);
     while let Some((key, value)) = entries.next_row()? {
         let id = entry_owner(family, kind, key, value);
@@ -336,6 +349,7 @@ fn is_expected_entry(
     let Some(sealed) = view.get(rows::family_of(table), &row)? else {
         return Ok(false);
     };
+
     // An unreadable row is already reported; do not also blame its entries.
     let Ok(object) = rows::open_object(view.db(), &row, &sealed) else {
         return Ok(true);

@@ -109,6 +109,7 @@ fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: 
         change: None,
         unreadable: None,
     };
+
     let entry = match entry {
         Ok(entry) => entry,
         Err(error) => {
@@ -116,7 +117,9 @@ fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: 
             return line;
         }
     };
-    (line.term, line.bytes) = (entry.term, entry.data.len());
+    line.term = entry.term;
+    line.bytes = entry.data.len();
+
     match entry.get_entry_type() {
         EntryType::EntryNormal if entry.data.is_empty() => line.kind = EntryKind::Empty,
         EntryType::EntryNormal => {
@@ -148,7 +151,9 @@ fn action_line(action: &RawAction) -> ActionLine {
             Some(Action::Remove) => "remove",
             None => "unknown",
         },
-        table: target.map_or("", |it| table_name_of_row(it.0, || object.clone())),
+        table: target.map_or("", |(table, _)| {
+            table_name_of_row(*table, || object.clone())
+        }),
         id: object.as_ref().map_or("", AnyObject::id).to_owned(),
         bytes: target.map_or(0, |(_, payload)| payload.len()),
         object,

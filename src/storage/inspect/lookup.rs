@@ -38,7 +38,11 @@ pub fn index_by_name(name: &str) -> Result<Index, LookupError> {
     let index = Index::ALL.iter().find(|index| index.name() == name);
     index.copied().ok_or_else(|| LookupError::UnknownIndex {
         name: name.to_owned(),
-        valid_names: Vec::from_iter(Index::ALL.iter().map(|index| index.name())).join(", "),
+        valid_names: Index::ALL
+            .iter()
+            .map(|index| index.name())
+            .collect::<Vec<_>>()
+            .join(", "),
     })
 }
 
@@ -61,6 +65,8 @@ pub(crate) fn each_in_index(
     mut f: impl Visitor,
 ) -> Result<(), LookupError> {
     let by = check_lookup(table, index, value)?;
+
+    // Some task selectors have no entries on disk, and need a scan of all tasks.
     if tables::is_unindexed(table, &by) {
         let is_selected = |task: &Task| value.is_none() || tables::task_matches(task, &by);
         let visit = |object: Result<AnyObject, StoreError>| match &object {
@@ -69,11 +75,13 @@ pub(crate) fn each_in_index(
         };
         return Ok(each_object(view, Table::Task, |_| true, visit)?);
     }
+
     let unhashed = match value {
         Some(_) => by.key_prefix(table).ok_or(StoreError::InvalidFindBy)?,
         None => vec![table as u8, index as u8],
     };
     let is_unique = index == Index::Name && table.has_unique_names();
+
     // Only `Resource` names have entries in `Uniq`. Other unique names are in the name records.
     if is_unique && table != Table::Resource {
         let mut ids = Vec::new();
@@ -90,6 +98,7 @@ pub(crate) fn each_in_index(
         }
         return Ok(());
     }
+
     let prefix = match value {
         Some(_) => keys::disk_prefix(&unhashed, view.db().hasher()),
         None => unhashed,
@@ -99,6 +108,7 @@ pub(crate) fn each_in_index(
     } else {
         ColumnFamily::Idx
     };
+
     let mut entries = view.rows_with_prefix(family, &prefix);
     while let Some((key, owner)) = entries.next_row().map_err(StoreError::from)? {
         let id = entry_owner(family, index as u8, key, owner);
@@ -156,6 +166,7 @@ fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> 
         Some(name) => TaskState::from_str_name(&name.to_uppercase())
             .ok_or_else(|| invalid("a state, such as RUNNING")),
     };
+
     Ok(match index {
         Index::Name => By::Name(text()),
         Index::Custom => {

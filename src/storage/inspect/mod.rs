@@ -77,6 +77,7 @@ impl Inspection {
         let Err(refusal) = self.stores.status.as_ref().map_err(ToString::to_string) else {
             return warnings;
         };
+
         if let Err(error) = self.open_repaired(&mut warnings) {
             warnings.push(error.to_string());
         }
@@ -114,6 +115,7 @@ impl Inspection {
                 "snapshot install pending: the next start replaces the state shown here".to_owned(),
             );
         }
+
         if let (Ok(log), Ok(_)) = (&self.stores.log, &self.stores.status)
             && let Err((index, _)) = log.verify(log.first_index())
         {
@@ -200,8 +202,9 @@ impl Inspection {
         lookup::each_object(&self.view()?, table, |_| true, f)
     }
 
-    /// Streams, like [`Inspection::each_object`], the rows among which the records of `table` are.
-    /// It needs no index, and decrypts the many rows of the history only for that table.
+    /// Streams the rows that may hold records of `table`, like [`Inspection::each_object`]. The
+    /// scan needs no index. History rows are numerous, so they are decrypted only if `table` is the
+    /// history.
     pub fn each_record_row(&self, table: RecordTable, f: impl Visitor) -> Result<(), StoreError> {
         let is_wanted = |key: &[u8]| is_history_row(key) == (table == RecordTable::History);
         lookup::each_object(&self.view()?, Table::Resource, is_wanted, f)
@@ -264,7 +267,8 @@ pub fn diff(
     second: &Inspection,
     mut f: impl FnMut(Table, Difference) -> ControlFlow<()>,
 ) -> Result<Vec<DiffSummary>, StoreError> {
-    let (first, second) = (first.view()?, second.view()?);
+    let first = first.view()?;
+    let second = second.view()?;
     let summaries = Table::ALL
         .into_iter()
         .map(|table| diff_table(table, &first, &second, &mut f));

@@ -124,6 +124,7 @@ pub(crate) fn compute(dir: &StateDir, stores: &ReadOnlyStores) -> Result<Stats, 
             stats.families.push(family_stats(db, family)?);
         }
     }
+
     stats.reclaimable = reclaimable(dir, &stats);
     Ok(stats)
 }
@@ -135,17 +136,23 @@ fn log_stats(log: &RaftLog<Overlay>) -> LogStats {
         file_bytes: log.size_bytes(),
         ..LogStats::default()
     };
+
     let mut changes: BTreeMap<_, TableChanges> = BTreeMap::new();
     for line in entries::lines(log, stats.first..=stats.last, 0) {
         stats.entries += 1;
         stats.entry_bytes += line.bytes as u64;
-        for action in line.actions.iter().filter(|it| !it.table.is_empty()) {
+        for action in line
+            .actions
+            .iter()
+            .filter(|action| !action.table.is_empty())
+        {
             let totals = changes.entry(action.table).or_default();
             totals.table = action.table;
             totals.changes += 1;
             totals.bytes += action.bytes as u64;
         }
     }
+
     stats.changes.extend(changes.into_values());
     stats
 }
@@ -157,6 +164,7 @@ fn reclaimable(dir: &StateDir, stats: &Stats) -> Reclaimable {
     let log_files = stats.files.iter().filter(is_log_file);
     let log_file_bytes: u64 = log_files.map(|files| files.bytes).sum();
     let compacted_bytes = |log: &LogStats| log_file_bytes.saturating_sub(log.entry_bytes);
+
     let unused = recovery::unused_databases(dir);
     Reclaimable {
         table_file_bytes: stats.families.iter().map(obsolete_bytes).sum(),
@@ -176,6 +184,7 @@ fn add_table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<(), St
         stats.table = name;
         stats.rows += 1;
         stats.sealed_bytes += (key.len() + sealed.len()) as u64;
+
         match rows::payload_len(sealed) {
             Some(bytes) => {
                 stats.live_bytes += bytes;
@@ -185,6 +194,7 @@ fn add_table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<(), St
             None => all.unreadable_rows += 1,
         }
     }
+
     all.tables.extend(tables.into_values());
     Ok(())
 }
@@ -212,6 +222,7 @@ fn family_stats(db: &Arc<Db>, family: ColumnFamily) -> Result<FamilyStats, Store
         table_files: family_files.clone().count() as u64,
         table_file_bytes: family_files.map(|file| file.bytes).sum(),
     };
+
     let view = db.view();
     let mut cursor = view.all_rows(family);
     while let Some((key, value)) = cursor.next_row()? {
@@ -229,18 +240,25 @@ fn kind_of(path: &Path) -> &'static str {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let ends = |suffix: &str| name.ends_with(suffix);
     let is_below = |dir: &str| path.components().any(|part| part.as_os_str() == dir);
-    match () {
-        () if is_below("certificates") => "certificates and keys",
-        () if is_below("incoming") => "incoming snapshots",
-        () if ends(".raftlog") => LOG_FILES,
-        () if ends(".rewrite") => REWRITTEN_LOG_FILES,
-        () if ends(".sst") => "table files",
-        () if ends(".log") => "write-ahead logs",
-        () if name.starts_with("MANIFEST-") || name.starts_with("OPTIONS-") => {
-            "manifests and options"
-        }
-        () if name.starts_with("LOG") && is_below("db") => "RocksDB info logs",
-        () => "other",
+
+    if is_below("certificates") {
+        "certificates and keys"
+    } else if is_below("incoming") {
+        "incoming snapshots"
+    } else if ends(".raftlog") {
+        LOG_FILES
+    } else if ends(".rewrite") {
+        REWRITTEN_LOG_FILES
+    } else if ends(".sst") {
+        "table files"
+    } else if ends(".log") {
+        "write-ahead logs"
+    } else if name.starts_with("MANIFEST-") || name.starts_with("OPTIONS-") {
+        "manifests and options"
+    } else if name.starts_with("LOG") && is_below("db") {
+        "RocksDB info logs"
+    } else {
+        "other"
     }
 }
 
@@ -256,14 +274,18 @@ fn file_stats(root: &Path) -> Vec<FileStats> {
                 Ok(metadata) if metadata.is_file() => {
                     let kind = kind_of(path.strip_prefix(root).unwrap_or(&path));
                     let (files, bytes) = kinds.entry(kind).or_default();
-                    (*files, *bytes) = (*files + 1, *bytes + metadata.len());
+                    *files += 1;
+                    *bytes += metadata.len();
                 }
                 _ => {}
             }
         }
     }
-    let stats = |(kind, (files, bytes))| FileStats { kind, files, bytes };
-    let mut kinds = Vec::from_iter(kinds.into_iter().map(stats));
+
+    let mut kinds: Vec<FileStats> = kinds
+        .into_iter()
+        .map(|(kind, (files, bytes))| FileStats { kind, files, bytes })
+        .collect();
     kinds.sort_by_key(|stats| std::cmp::Reverse(stats.bytes));
     kinds
 }

@@ -154,6 +154,7 @@ pub(super) fn verify(
         Some(reason) => report.notes.push(reason.to_owned()),
         None => verify_log(dir, stores, &mut report, on_progress)?,
     }
+
     let active = recovery::active_database(dir)?;
     if let Some(path) = &active {
         let db = stores.db.as_ref().ok();
@@ -161,6 +162,7 @@ pub(super) fn verify(
         verify_database_files(path, live.as_deref(), &mut report, on_progress)
             .map_err(|error| StateDirError::read(path, error))?;
     }
+
     report.add_part(Part::Database, u64::from(stores.db.is_ok()), 0);
     match &stores.db {
         Ok(db) => verify_rows(db, &mut report, on_progress),
@@ -169,10 +171,13 @@ pub(super) fn verify(
             report.add_fault(Part::Database, &path, None, error);
         }
     }
+
     for path in recovery::unused_databases(dir) {
         let note = "a database that is no longer in use; the next start removes it";
         report.add_note(&path, note);
     }
+
+    // A start can be refused although every checksum matches, for example if the log lost its tail.
     if let Err(error) = &stores.status
         && report.is_clean()
     {
@@ -190,6 +195,7 @@ fn verify_log(
     let dir = state_dir.raft_log();
     let total_bytes = total_file_bytes(&dir, "");
     let mut progress = |part, bytes| on_progress(part, bytes, total_bytes);
+
     let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
         .map_err(|error| StateDirError::read(&dir, error))?;
     report.add_part(Part::LogFiles, findings.batches, findings.bytes);
@@ -201,8 +207,11 @@ fn verify_log(
         let note = format!("{corruption}; nothing readable follows, so this is a torn write");
         report.notes.push(note);
     }
+
     verify_watermark(&state_dir.raft_watermark(), report);
-    let (mut entry_count, mut bytes) = (0, 0);
+
+    let mut entry_count = 0;
+    let mut bytes = 0;
     match &stores.log {
         Ok(log) => {
             for (_, entry) in log.read_each(log.first_index()..=log.last_index()) {
@@ -246,7 +255,9 @@ fn verify_database_files(
     let in_use = |file: &Path| live.is_none_or(|live| live.iter().any(|live| live.path == file));
     verify_wals(path, report, on_progress)?;
     verify_manifest(path, report)?;
-    let (mut intact, mut bytes) = (0, 0);
+
+    let mut intact = 0;
+    let mut bytes = 0;
     let total_bytes = total_file_bytes(path, ".sst");
     for file in files_with_extension(path, "sst")? {
         if !in_use(&file) {
@@ -260,6 +271,7 @@ fn verify_database_files(
             }
             Err(error) => report.add_fault(Part::TableFiles, &file, None, error),
         }
+
         bytes += fs::metadata(&file)?.len();
         on_progress(Part::TableFiles, bytes, total_bytes);
     }
@@ -273,14 +285,18 @@ fn verify_wals(
     on_progress: ProgressFn<'_>,
 ) -> io::Result<()> {
     let files = files_with_extension(path, "log")?;
-    let (mut records, mut bytes) = (0, 0);
     let total_bytes = total_file_bytes(path, ".log");
+
+    let mut records = 0;
+    let mut bytes = 0;
     for (position, file) in files.iter().enumerate() {
         let findings = record_file::verify(file)?;
-        (records, bytes) = (records + findings.records, bytes + findings.bytes);
+        records += findings.records;
+        bytes += findings.bytes;
         for offset in findings.corruptions {
             report.add_fault(Part::WriteAheadLogs, file, Some(offset), BAD_RECORD);
         }
+
         match findings.torn_tail {
             // Only the newest file can end in a torn write.
             Some(offset) if position + 1 < files.len() => {
@@ -308,6 +324,7 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
             return Ok(());
         }
     };
+
     match record_file::verify(&manifest) {
         Ok(findings) => {
             report.add_part(Part::Manifest, findings.records, findings.bytes);
@@ -329,10 +346,14 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         (Part::IndexEntries, &[ColumnFamily::Uniq, ColumnFamily::Idx]),
         (Part::LocalRecords, &[ColumnFamily::Meta]),
     ];
+
     for (part, families) in parts {
         let part_files = files.iter().filter(|file| families.contains(&file.family));
         let total_bytes: u64 = part_files.map(|file| file.bytes).sum();
-        let (mut read, mut verified, mut bytes) = (0_u64, 0, 0);
+
+        let mut read = 0_u64;
+        let mut verified = 0;
+        let mut bytes = 0;
         for &family in families {
             let Ok(()) = view.each_readable::<Infallible>(family, &[], |row| {
                 let result = row.map_err(StoreError::from).and_then(|(key, value)| {
@@ -350,6 +371,7 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
                 Ok(())
             });
         }
+
         // Skipping a corrupt block also skips the rows that other files hold in its key range. An
         // unreadable count is reported with the local records.
         if part == Part::Rows
@@ -361,6 +383,7 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         }
         report.add_part(part, verified, bytes);
     }
+
     if let Err(error) = verify_local_records(&view) {
         report.add_fault(Part::LocalRecords, db.path(), None, error);
     }

@@ -38,6 +38,7 @@ pub(crate) fn open(
         db.check_batches()?;
         Ok((db.applied()?, db))
     };
+
     // RocksDB takes damage to its manifest or WAL for the end of the file, and opens at an earlier
     // entry.
     let logged = read_watermark(dir).unwrap_or_default().last;
@@ -52,6 +53,7 @@ pub(crate) fn open(
             manifest.is_none()
         }
     };
+
     let damaged = repair_copy(&path, scratch, family_of_row)?;
     faults.extend(manifest.iter().chain(&damaged).map(|file| describe(file)));
     let db = Db::open_repaired(scratch, ring)?;
@@ -79,6 +81,7 @@ fn find_database(
     {
         return Ok(path);
     }
+
     let applied = |path: &PathBuf| {
         Db::probe(path, ring, &DbOptions::default()).map_or(0, |applied| applied.index)
     };
@@ -88,8 +91,8 @@ fn find_database(
     Ok(latest)
 }
 
-/// Returns the family of a key that looks like a row's: a table and an ID. In the keys of indexes,
-/// which are rebuilt anyway, the table is followed by a byte that is no text.
+/// Returns the column family of a key that looks like a row key: a table number and an ID. Index
+/// keys return `None`, because a control byte follows their table number. Indexes are rebuilt anyway.
 fn family_of_row(key: &[u8]) -> Option<ColumnFamily> {
     let table = rows::table_of(key)?;
     let id = str::from_utf8(&key[1..]).ok()?;

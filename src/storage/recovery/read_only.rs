@@ -44,6 +44,7 @@ impl ReadOnlyStores {
             }));
         }
         check_format(dir)?;
+
         let scratch = TempDir::with_prefix("swarm-db-")
             .map_err(|error| StateDirError::io("copy", &std::env::temp_dir(), error))?;
         let db = open_db(dir, ring, options);
@@ -64,6 +65,7 @@ impl ReadOnlyStores {
                 (log, status)
             }
         };
+
         Ok(ReadOnlyStores {
             db,
             log,
@@ -96,6 +98,7 @@ fn open_log(
             let name = file.path.file_name().unwrap_or_default();
             symlink(&file.path, links.join(name))?;
         }
+
         for padding in scan::scan(&links, applied.index)?.paddings {
             // Startup would append an empty batch to this file (see `Padding`). Do so in a copy.
             let link = &padding.location.file;
@@ -107,6 +110,7 @@ fn open_log(
         Ok(())
     };
     create_links().map_err(|error| StateDirError::io("copy", &dir.raft_log(), error))?;
+
     let log = RaftLog::open_with(dir, &links, Overlay, None, ring, &options.log, applied)?;
     Ok(log)
 }
@@ -131,11 +135,13 @@ fn check_startup(
         let rejection = ValidationError::Corruption(corruption);
         return Err(validation_error(dir, rejection));
     }
+
     let copy_error = |error: &OpenError| OpenError::Other(error.to_string());
     let log = log.as_mut().map_err(|error| copy_error(error))?;
     let db = db.as_ref().map_err(copy_error)?;
     db.check_batches()?;
     super::check_owner(dir, db, log, &watermark, options)?;
+
     let disk = read_disk_state(db, log, watermark)?;
     match validate(&disk) {
         RecoveryAction::Start { .. } => {}
@@ -143,6 +149,7 @@ fn check_startup(
         RecoveryAction::FinishInstall { at } => log.simulate_reset(at),
         RecoveryAction::Refuse(rejection) => return Err(validation_error(dir, rejection)),
     }
+
     log.verify(disk.applied.index + 1)
         .map_err(|(_, error)| OpenError::Log(error))?;
     Ok(disk.applied)

@@ -60,7 +60,8 @@ impl Report {
             names.splice(NAMES_MAX.., [more]);
         }
         if !names.is_empty() {
-            let (table, names) = (table.name(), names.join(", "));
+            let table = table.name();
+            let names = names.join(", ");
             self.doubts
                 .push(format!("{table} objects that {doubt}: {names}"));
         }
@@ -127,13 +128,16 @@ pub(crate) fn salvage(
         }
         opened => opened?,
     };
+
     let applied = old_db.applied()?;
     let old_log = open_log_prefix(source, &scratch.join("log"), ring, applied, &mut report);
     let old_log = old_log.inspect_err(|error| report.faults.push(error.to_string()));
 
     let RaftStores { db, mut log, .. } =
         RaftStores::open(target, ring, &RaftStoreOptions::default())?;
-    // An interrupted snapshot install leaves a log of another history.
+
+    // Load the objects. After an interrupted snapshot install, the log belongs to an earlier history
+    // than the database, and must not be used.
     let is_foreign = |log: &RaftLog<Overlay>| {
         log.term(applied.index)
             .is_ok_and(|term| term != applied.term)
@@ -159,6 +163,8 @@ pub(crate) fn salvage(
         _ => copy_objects(&old_db.view(), &db, 0, &mut report)?,
     }
     drop(old_db);
+
+    // Replay the entries that follow the loaded state, up to the first unreadable entry.
     let store = Store::open(db.clone())?;
     let watermark = super::read_watermark(source).unwrap_or_default();
     let mut last = watermark.last.index;
@@ -169,10 +175,12 @@ pub(crate) fn salvage(
         }
         last = last.max(old_log.last_index());
         if let Some(own) = old_log.identity() {
-            (identity.raft_id, identity.address) = (own.raft_id, own.address.clone());
+            identity.raft_id = own.raft_id;
+            identity.address.clone_from(&own.address);
             epoch = old_log.epoch().unwrap_or(epoch);
         }
     }
+
     if last > store.applied() {
         let first = store.applied() + 1;
         report
@@ -188,6 +196,7 @@ pub(crate) fn salvage(
             .losses
             .push(format!("{count} writes that depend on lost objects"));
     }
+
     if store.len(Table::Cluster) == 0 {
         return Err(SalvageError::Unusable(report));
     }
@@ -214,18 +223,22 @@ fn open_log_prefix(
     copy_files(&source.raft_log(), scratch).map_err(io_error)?;
     let options = LogOptions::default();
     let open = || RaftLog::open_with(source, scratch, Overlay, None, ring, &options, applied);
+
     for _ in 0..TRUNCATIONS_MAX {
         let found = scan::scan(scratch, applied.index).map_err(io_error)?;
         for padding in found.paddings {
             padding.write_to(&padding.location.file).map_err(io_error)?;
         }
-        let mut corruption = match found
-            .corruption
-            .map_or_else(open, |c| Err(LogError::Corrupt(c)))
-        {
+
+        let opened = match found.corruption {
+            Some(corruption) => Err(LogError::Corrupt(corruption)),
+            None => open(),
+        };
+        let mut corruption = match opened {
             Err(LogError::Corrupt(corruption)) => corruption,
             opened => return opened,
         };
+
         let name = corruption.location.file.file_name().unwrap_or_default();
         corruption.location.file = scratch.join(name);
         truncate_files(scratch, &corruption).map_err(io_error)?;
@@ -245,6 +258,7 @@ fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
             fs::remove_file(&file.path)?;
         }
     }
+
     match if_exists(OpenOptions::new().write(true).open(corrupt))? {
         // Without its header, the file would not open.
         Some(_) if corruption.location.offset == 0 => fs::remove_file(corrupt),
@@ -255,8 +269,10 @@ fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
 
 /// Returns the last index up to which the entries after `after` are readable without a gap.
 fn readable_end(log: &RaftLog<Overlay>, after: u64) -> u64 {
+    if log.first_index() > after + 1 {
+        return after;
+    }
     match log.verify(after + 1) {
-        _ if log.first_index() > after + 1 => after,
         Ok(()) => log.last_index(),
         Err((index, _)) => index - 1,
     }
@@ -273,18 +289,21 @@ fn rewrite_from_log(
     let start = log.last_compacted().index;
     let discarded = records::read_discarded_indexes(&db.view())?.0;
     let mut counts: TableCounts = db.record(meta::COUNTS)?.unwrap_or_default();
+
     if applied < start {
         let first = applied + 1;
         let doubt = format!("the writes in log entries {first} to {start} may be lost");
         report.doubts.push(doubt);
         counts = TableCounts::default();
     }
+
     for (index, entry) in log.read_each(start + 1..=readable_end(log, start)) {
         let entry = entry?;
         let mut actions = Vec::new();
         if entry.entry_type == EntryType::EntryNormal && !discarded.contains(&index) {
             actions = proposal::decode(entry.data).unwrap_or_default().actions;
         }
+
         let mut changes = db.changes();
         for (action, (table, payload)) in actions
             .into_iter()
@@ -300,6 +319,8 @@ fn rewrite_from_log(
             } else {
                 rows::put(&mut changes, &key, index, &payload)?;
             }
+
+            // The stored counts already include the entries up to the applied index.
             let count = counts.of_mut(table);
             match action {
                 Action::Create if index > applied => *count += 1,
@@ -307,6 +328,7 @@ fn rewrite_from_log(
                 _ => {}
             }
         }
+
         changes.put_record(meta::COUNTS, &counts)?;
         changes.put_record(
             meta::APPLIED,
@@ -341,6 +363,7 @@ fn copy_objects(
         report_doubts(view, table, current_from, report)?;
     }
     store.close();
+
     let mut changes = db.changes();
     // A forced recovery replaces the members anyway.
     rows::put_membership(
@@ -369,15 +392,17 @@ fn each_object(
     })
 }
 
-/// Returns the name of an object, if no other may have it.
+/// Returns the lowercase name of an object, if names are unique in its table.
 fn unique_name(object: &AnyObject) -> Option<String> {
-    let is_unique = object.table().has_unique_names() && !object.is_history();
-    let name = object.name().filter(|_| is_unique)?;
-    Some(lower(&name).to_string())
+    if !object.table().has_unique_names() || object.is_history() {
+        return None;
+    }
+    Some(lower(&object.name()?).to_string())
 }
 
 fn copy_table(view: &View, table: Table, store: &Store) -> Result<(), StoreError> {
-    // A deleted object that has returned must not take the name of a later one.
+    // If a deletion was lost, the deleted object reappears, and may have the same name as a newer
+    // object. Find the newest row of each name, which is the only row to be loaded.
     let mut latest_by_name = HashMap::<String, u64>::new();
     let mut kinds = BTreeSet::new();
     each_object(view, table, |row, object| {
@@ -385,7 +410,8 @@ fn copy_table(view: &View, table: Table, store: &Store) -> Result<(), StoreError
             let latest = latest_by_name.entry(name).or_default();
             *latest = row.index.max(*latest);
         }
-        // The history cannot be searched without the salt in its own extension.
+        // A lost history extension is not recreated: it holds a salt, without which the history
+        // cannot be searched.
         if !object.is_history() {
             kinds.extend(object.kind().map(str::to_owned));
         }
@@ -393,13 +419,15 @@ fn copy_table(view: &View, table: Table, store: &Store) -> Result<(), StoreError
     })?;
     restore_extensions(view, store, kinds)?;
 
-    let (mut batch, mut bytes) = (Vec::<(Table, Bytes)>::new(), 0);
+    let mut batch = Vec::<(Table, Bytes)>::new();
+    let mut bytes = 0;
     each_object(view, table, |row, object| {
         let latest = unique_name(&object).and_then(|name| latest_by_name.get(&name));
         if latest.is_none_or(|latest| *latest == row.index) {
             bytes += row.payload.len();
             batch.push((table, row.payload.into()));
         }
+
         if bytes > BATCH_BYTES {
             create_objects(store, table, &std::mem::take(&mut batch))?;
             bytes = 0;
@@ -409,7 +437,8 @@ fn copy_table(view: &View, table: Table, store: &Store) -> Result<(), StoreError
     create_objects(store, table, &batch)
 }
 
-/// Creates the lost extensions among `kinds`, without which the store takes no such resources.
+/// Recreates the lost extensions among `kinds`. The store rejects a resource whose kind has no
+/// extension.
 fn restore_extensions(
     view: &View,
     store: &Store,
@@ -419,6 +448,7 @@ fn restore_extensions(
         kinds.remove(&*extension.name().unwrap_or_default());
         Ok(())
     })?;
+
     let extensions = kinds.into_iter().map(|name| {
         let extension = Extension {
             id: name.clone(),
@@ -430,7 +460,7 @@ fn restore_extensions(
         };
         (Table::Extension, Bytes::from(extension.encode_to_vec()))
     });
-    create_objects(store, Table::Extension, &Vec::from_iter(extensions))
+    create_objects(store, Table::Extension, &extensions.collect::<Vec<_>>())
 }
 
 /// Creates those of the objects that the store accepts.
@@ -439,7 +469,7 @@ fn create_objects(
     table: Table,
     objects: &[(Table, Bytes)],
 ) -> Result<(), StoreError> {
-    // The position of the source replaces that of these entries.
+    // The term is arbitrary, because `copy_objects` overwrites the applied position afterwards.
     let create = |objects| load_objects(store, Action::Create, 1, objects);
     let before = store.len(table);
     create(objects)?;
@@ -472,7 +502,9 @@ fn report_doubts(
             .faults
             .extend(read.err().map(|error| error.to_string()));
     }
-    let (mut unconfirmed, mut unindexed) = (0_u64, Vec::new());
+
+    let mut unconfirmed = 0_u64;
+    let mut unindexed = Vec::new();
     each_object(view, table, |row, object| {
         let is_indexed = indexed.remove(object.id()).is_some();
         if row.index < current_from {
@@ -484,6 +516,7 @@ fn report_doubts(
         }
         Ok(())
     })?;
+
     let missing = indexed.values().map(|name| name.escape_debug().to_string());
     report.doubt_objects(
         table,
@@ -508,6 +541,7 @@ fn keep_manager_role(store: &Store, node_id: &str, report: &mut Report) -> Resul
         report.losses.push(loss.to_owned());
         return Ok(());
     };
+
     let mut node = Node::clone(&stored);
     node.set_role(NodeRole::Manager);
     let spec = node.spec.get_or_insert_default();

@@ -141,6 +141,8 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
         Ok(watermark) => watermark,
         Err(reason) => return Some(ValidationError::NoWatermark(reason.clone())),
     };
+
+    // The log must reach the highest index that is known to have existed.
     let (expected, evidence) = [
         (disk.applied.index, "applied"),
         (disk.commit, "committed"),
@@ -155,6 +157,8 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
             evidence,
         });
     }
+
+    // An entry with the same index but another term belongs to a different history.
     let comparisons = [
         (disk.term_at_applied, disk.applied, "the database"),
         (disk.term_at_watermark, watermark.last, "the watermark"),
@@ -171,6 +175,7 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
             });
         }
     }
+
     let expected = watermark.hard_state_term.max(disk.last.term);
     (disk.hard_state_term < expected).then_some(ValidationError::TermLost {
         term: disk.hard_state_term,
