@@ -111,6 +111,9 @@ impl Manager {
         slow_tasks.spawn("space reclamation", |stop| {
             reclaim::run(store.clone(), stop)
         });
+        slow_tasks.spawn("database verification", |stop| {
+            verify::verify_after_start(store.clone(), stop)
+        });
 
         let (nodes, own_id) = (
             store.clone(),

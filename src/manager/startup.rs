@@ -26,7 +26,7 @@ use super::probe::probe_all;
 use super::recovery::Preview;
 use super::recovery::stored_fence::StoredFence;
 use super::restore::begin_restore;
-use super::verify::verifier;
+use super::verify::{self, verifier};
 use crate::api::admin::LogEnd;
 use crate::api::pair;
 use crate::api::types::Node;
@@ -325,6 +325,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
         {
             return Err(ManagerError::DataOfOtherNode(owner.node_id.clone()));
         }
+        verify::verify_after_abort(&dir, &db)?;
         let store = Store::open(db)?;
         let members = members_at_end(&log, &store.membership(), store.applied())?;
         let members = members.members().cloned().collect();
@@ -622,6 +623,13 @@ async fn launch(
     raft_config.is_fenced = stored.fence.record().is_raised();
     raft_config.incoming = Some(incoming.clone());
     raft_config.verify = verifier(config, store.clone());
+    raft_config.on_fatal = Arc::new({
+        let dir = config.state_dir.view();
+        let store = store.clone();
+        move |_: &str| {
+            verify::abort(&dir, &store);
+        }
+    });
 
     let (transport, attach) = Transport::new(
         directory.clone(),

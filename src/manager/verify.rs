@@ -1,17 +1,28 @@
-//! Verification of a running manager's files, before another copy of the state is given up.
+//! Verification of a running manager's files.
 //!
-//! A running manager never rereads most of its files, so their corruption would show only at its
-//! next start. Corruption that is found here is recorded in the database. The manager then reports
-//! the fault, transfers leadership and no longer counts towards the quorum of a removal. That
-//! lasts until it restarts or installs a snapshot.
+//! A running manager never rereads most of its files, so their corruption could go unnoticed for
+//! months. They are therefore verified on three occasions:
+//!
+//! - before another copy of the state is given up, as when another manager is removed;
+//! - in the background after each start, so that a restart does not hide a known fault;
+//! - before a start that follows an abort, which is then refused if the database is corrupt.
+//!
+//! Corruption that a running manager finds is recorded in the database. The manager then reports
+//! the fault, transfers leadership and no longer counts towards the quorum of a removal. It keeps
+//! voting, because the others may need its vote until it is replaced.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
 
 use super::config::ManagerConfig;
 use crate::identity::keys::key_file::{KeyFile, KeyFileError};
 use crate::raft::{Verify, VerifyScope};
+use crate::runtime::blocking;
 use crate::storage::crypto::seal::DekRing;
+use crate::storage::db::Db;
+use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::failure::FailureKind;
 use crate::storage::recovery::ReadOnlyStores;
@@ -20,6 +31,57 @@ use crate::storage::{OpenError, RaftStoreOptions, Store};
 /// Attempts to open the files. One may fail because the manager changes them meanwhile.
 const OPEN_ATTEMPTS: usize = 3;
 const OPEN_BACKOFF: Duration = Duration::from_millis(100);
+/// The longest time for which a hanging disk may delay an abort.
+const ABORT_MARKER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Verifies the table files of a manager that has just started, and records any corruption. This
+/// runs in the background, so that a start takes no longer with a large database.
+pub(super) async fn verify_after_start(store: Store, stop: CancellationToken) {
+    let result = blocking(move || {
+        let db = store.db();
+        db.table_files()?
+            .iter()
+            .take_while(|_| !stop.is_cancelled())
+            .try_for_each(|file| db.verify_table(file))
+    })
+    .await;
+
+    if let Err(error) = result {
+        tracing::warn!(%error, "database verification failed");
+    }
+}
+
+/// Aborts the process after a fatal error of the raft member, and has the next start verify the
+/// database.
+pub(super) fn abort(dir: &StateDir, store: &Store) -> ! {
+    if let Some(error) = store.db().corruption() {
+        tracing::error!(%error, "manager cannot continue");
+    }
+
+    // The disk may be the cause of the failure, so write the marker on a thread that can be
+    // abandoned.
+    let dir = dir.view();
+    let (sender, receiver) = mpsc::channel();
+    let _ = std::thread::Builder::new().spawn(move || {
+        let _ = sender.send(Marker::Aborted.set(&dir, ""));
+    });
+    let _ = receiver.recv_timeout(ABORT_MARKER_TIMEOUT);
+
+    std::process::abort()
+}
+
+/// Verifies the table files if the previous run has aborted.
+///
+/// A committed entry that needs a corrupt row can never be applied. Without this check, the manager
+/// would abort at that entry after every start, instead of refusing to start and naming a remedy.
+pub(super) fn verify_after_abort(dir: &StateDir, db: &Db) -> Result<(), OpenError> {
+    if Marker::Aborted.is_set(dir)? {
+        tracing::info!("verifying the database after an abort");
+        db.verify_tables()?;
+        Marker::Aborted.clear(dir)?;
+    }
+    Ok(())
+}
 
 /// Returns the callback that verifies the files of the manager that runs on `store`.
 pub(super) fn verifier(config: &ManagerConfig, store: Store) -> Arc<Verify> {

@@ -643,7 +643,7 @@ impl Db {
 
     /// Checks every block checksum of an SST file, and records any corruption. A file that a
     /// compaction has deleted meanwhile passes.
-    pub(super) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {
+    pub(crate) fn verify_table(&self, file: &TableFile) -> Result<(), DbError> {
         let Err(error) = table_file::verify(&file.path) else {
             return Ok(());
         };

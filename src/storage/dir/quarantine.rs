@@ -172,6 +172,7 @@ pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     }
 
     Marker::JoinPending.clear(dir)?;
+    Marker::Aborted.clear(dir)?;
     Marker::BackupCommand.clear(dir)?;
     Marker::BackupDirectories.clear(dir)?;
     Marker::BackupMirror.clear(dir)?;

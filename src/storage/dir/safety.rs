@@ -9,6 +9,8 @@ use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 /// A small file that records a fact about a node across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Marker {
+    /// The raft member has aborted. The next start verifies the database before it uses it.
+    Aborted,
     /// `--force-new-cluster` has been dealt with, and was given at every start since. The flag is
     /// ignored, because it may have been left in a unit file.
     ForceFlagUsed,
@@ -61,6 +63,7 @@ impl Marker {
 
     pub(crate) fn path(self, dir: &StateDir) -> PathBuf {
         dir.safety().join(match self {
+            Marker::Aborted => "aborted",
             Marker::ForceFlagUsed => "force-new-cluster",
             Marker::JoinPending => "join-pending",
             Marker::BackupCommand => "backup-command",

@@ -4,7 +4,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use crate::harness::members::{
-    id_of, kill_together, leader_of, raft_ids, start_managers, status, wait_applied, wait_converged,
+    id_of, kill_together, leader_of, raft_ids, rejoin, start_managers, status, wait_applied,
+    wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
@@ -74,14 +75,47 @@ fn intact_data_is_not_given_up_for_a_corrupt_copy() {
 }
 
 #[test]
+fn restarted_follower_reports_a_corrupt_table_and_aborts_only_once() {
+    let mut nodes = start_managers_with_sst_files(3);
+    let leader = leader_of(&nodes);
+    nodes.rotate_left(leader);
+    nodes[2].kill();
+    corrupt_sst_file(&nodes[2]);
+
+    // No client reads the corrupt row, but every start finds it.
+    for _ in 0..2 {
+        nodes[2].kill();
+        nodes[2].start_and_wait_for_socket();
+        wait_status(&nodes[2], "database is corrupt");
+    }
+
+    // To apply one of these removals, the follower must read the corrupt row.
+    wait_for("an intact manager leads", 2 * TIMEOUT, || {
+        stdout(nodes[0].ctl_output(&["config", "ls"]))
+    });
+    nodes[0].ctl(&["config", "rm", "c1", "c2", "c3"]);
+    assert!(!nodes[2].wait_exit().success());
+    assert_contains(&nodes[2].read_log().join("\n"), "swarm-db rejoin");
+
+    let refusal = nodes[2].start_expecting_failure();
+    assert_contains(
+        &refusal,
+        &format!("`swarm-db rejoin {}`", nodes[2].state_dir().display()),
+    );
+    assert!(!refusal.contains("aborting"), "{refusal}");
+
+    rejoin(&nodes[2], None);
+    nodes[2].start_and_wait_for_socket();
+    wait_converged(&nodes);
+}
+
+#[test]
 fn undetected_corruption_on_all_other_voters_defers_a_demotion() {
     let mut nodes = start_managers_with_sst_files(3);
     let intact_id = id_of(&nodes[0]);
-    kill_together(&mut nodes);
+    // A restart would detect the corruption.
+    nodes[0].kill();
     nodes[1..].iter().for_each(corrupt_sst_file);
-    for node in &mut nodes[1..] {
-        node.start_and_wait_for_socket();
-    }
     wait_for("the demotion finds corruption", 2 * TIMEOUT, || {
         nodes[1].ctl_output(&["node", "demote", &intact_id]);
         let text = output_text(&nodes[1].ctl_output(&["cluster", "status"]));
