@@ -157,7 +157,7 @@ pub fn read_offline<R>(
 ) -> anyhow::Result<R> {
     let keys = unlock.read()?;
     let unsealed = unseal(path, passphrase.read()?.as_ref())?;
-    let dir = StateDir::open_shared(unsealed.as_ref().map_or(path, TempDir::path))?;
+    let dir = StateDir::open_to_read(unsealed.as_ref().map_or(path, TempDir::path))?;
     let ring = NodeKey::read(&dir, &keys)?.ring()?;
     let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
     let store = inspection.store()?;

@@ -73,7 +73,7 @@ impl Directory {
         }
 
         let unsealed = unseal(path, passphrase)?;
-        let dir = StateDir::open_shared(unsealed.as_ref().map_or(path, TempDir::path))?;
+        let dir = StateDir::open_to_read(unsealed.as_ref().map_or(path, TempDir::path))?;
         let ring = NodeKey::read(&dir, keys)?.ring()?;
         let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
         Ok(Directory {

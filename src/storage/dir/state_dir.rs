@@ -72,6 +72,11 @@ pub enum StateDirError {
          another directory"
     )]
     InUse { path: String, lock_holder: String },
+    #[error(
+        "the state directory {path} is in use by {lock_holder}; to read the state of a running \
+         manager, run `swarmctl backup create --dir DIR`, and name the new backup instead"
+    )]
+    Running { path: String, lock_holder: String },
     #[error("there is no state directory at {path}; check the path")]
     Missing { path: String },
     #[error("{path} {reason}; choose another state directory")]
@@ -235,6 +240,17 @@ impl StateDir {
             path,
             access: Access::Shared,
             _lock: lock,
+        })
+    }
+
+    /// Like [`StateDir::open_shared`], for a tool that can read a backup just as well. Its error
+    /// does not advise stopping a running manager, because that could cost the cluster its quorum.
+    pub fn open_to_read(path: &Path) -> Result<StateDir, StateDirError> {
+        StateDir::open_shared(path).map_err(|error| match error {
+            StateDirError::InUse { path, lock_holder } => {
+                StateDirError::Running { path, lock_holder }
+            }
+            error => error,
         })
     }
 

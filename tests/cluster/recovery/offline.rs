@@ -153,7 +153,9 @@ fn subcommands_refuse_a_running_node() {
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(1), "{args:?}: {stderr}");
         assert!(
-            stderr.contains("is in use by process"),
+            stderr.contains("is in use by process")
+                && stderr.contains("`swarmctl backup create --dir DIR`")
+                && !stderr.contains("stop that"),
             "{args:?}: {stderr}"
         );
     }

@@ -30,7 +30,7 @@ pub struct Args {
 /// Writes the backup and prints its path.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&args.dir)?;
-    let dir = StateDir::open_shared(&args.dir)?;
+    let dir = StateDir::open_to_read(&args.dir)?;
     let unlock_keys = args.unlock.read()?;
     let key = NodeKey::read(&dir, &unlock_keys)?;
     let ring = key.ring()?;
