@@ -18,6 +18,7 @@ use crate::api::time::to_std_or_zero;
 use crate::api::types::{Cluster, Node, NodeRole};
 use crate::identity::files;
 use crate::identity::keys::key_file::KeyFileError;
+use crate::identity::keys::node_key::LOST_KEY_ADVICE;
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::pki::root_ca::{RootCa, RootCaError};
@@ -169,6 +170,7 @@ fn read_certificate(key_file: &KeyFile) -> anyhow::Result<Option<Certificate>> {
             .next()),
         Err(KeyFileError::Mismatch(_)) => Ok(None),
         Err(error) if error.is_missing() => Ok(None),
+        Err(error @ KeyFileError::Key { .. }) => Err(anyhow!("{error}; {LOST_KEY_ADVICE}")),
         Err(error) => Err(error.into()),
     }
 }

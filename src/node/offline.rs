@@ -4,6 +4,8 @@
 //! None deletes the data that it replaces, and each can be repeated after an interruption. All
 //! functions block.
 
+use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -19,16 +21,23 @@ use crate::manager::offline_renewal::renew_certificate;
 use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::{is_incomplete, replay_until};
+use crate::storage::Table;
+use crate::storage::backup::Passphrase;
+use crate::storage::backup::damaged::DamagedBackup;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::dir::files::remove_directory;
+use crate::storage::dir::files::{if_exists, remove_directory};
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::safety::Marker;
-use crate::storage::dir::state_dir::{StateDir, create_dir};
+use crate::storage::dir::staging::Staging;
+use crate::storage::dir::state_dir::{
+    FILE_MODE, RESTORE_STAGING, StateDir, create_dir, write_atomic,
+};
 use crate::storage::inspect::Inspection;
-use crate::storage::log::{Identity, WatermarkFile};
-use crate::storage::recovery::salvage::{self, Report};
+use crate::storage::log::{Identity, LogPosition, WatermarkFile};
+use crate::storage::recovery::salvage::{self, Contents, Report};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
+use crate::storage::tables::counts::TableCounts;
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
@@ -146,6 +155,156 @@ pub fn salvage(
         });
     remove_staging()?;
     result
+}
+
+/// The outcome of [`salvage_backup`].
+pub struct SalvagedBackup {
+    /// The new state directory, which the caller must commit.
+    pub staging: Staging,
+    pub report: Report,
+    pub preview: Preview,
+    /// The addresses of the backup's managers, beginning with the manager that made the backup.
+    pub managers: Vec<SocketAddr>,
+}
+
+/// Restores the readable parts of the backup at `path` inside `target`, an absent or empty
+/// directory. The backup is only read.
+pub fn salvage_backup(
+    path: &Path,
+    passphrase: Option<&Passphrase>,
+    target: &Path,
+    keys: &[UnlockKey],
+    ca_passphrases: &CaPassphrases,
+) -> anyhow::Result<SalvagedBackup> {
+    let backup = DamagedBackup::open(path, passphrase)?;
+    let staging = Staging::begin(target, RESTORE_STAGING)?;
+    let dir = StateDir::open(staging.path())?;
+
+    // The extracted files are removed with the staging directory, also after an interruption.
+    let extracted = dir.path().join("backup");
+    let damaged = backup.extract(&extracted)?;
+    let source = StateDir::open_shared(&extracted)?;
+    let name_backup =
+        |text: &str| text.replace(&*extracted.to_string_lossy(), &path.to_string_lossy());
+
+    let mut report = rebuild_backup(&backup, &source, &dir, keys)
+        .map_err(|error| anyhow::anyhow!(name_backup(&format!("{error:#}"))))?;
+    copy_node_files(&source, &dir, &damaged, &mut report)?;
+    if backup.is_sealed() {
+        Marker::SealBackups.set(&dir, "")?;
+    }
+    drop(dir);
+
+    // RocksDB's errors only repeat what the manifest has shown about a file.
+    report
+        .faults
+        .retain(|fault| !damaged.iter().any(|name| fault.contains(name)));
+    report.faults = damaged
+        .iter()
+        .map(|name| format!("{} is damaged or missing", path.join(name).display()))
+        .chain(report.faults.iter().map(|fault| name_backup(fault)))
+        .collect();
+
+    // The salvaged cluster object holds the root CA, which can replace the certificates and the key.
+    if damaged.iter().any(|name| name.starts_with("certificates/")) {
+        renew_certificate(staging.path(), None, keys, ca_passphrases, &Clock::system())
+            .context("cannot replace the damaged certificate or key")?;
+    }
+
+    let dir = StateDir::open(staging.path())?;
+    verify(&dir, keys)?;
+    let preview = preview(&dir, keys)?;
+    let managers = match &backup.description {
+        Some((_, manifest)) => manifest.addresses(),
+        None => preview.addresses(),
+    };
+    Ok(SalvagedBackup {
+        staging,
+        report,
+        preview,
+        managers,
+    })
+}
+
+/// Builds raft data in `target` from the files of `backup`, which were extracted to `source`.
+fn rebuild_backup(
+    backup: &DamagedBackup,
+    source: &StateDir,
+    target: &StateDir,
+    keys: &[UnlockKey],
+) -> anyhow::Result<Report> {
+    let ring = data_keys(source, keys)?;
+
+    let Some((header, manifest)) = &backup.description else {
+        let own = read_subject(source.path())
+            .context("both the manifest and the certificate are damaged; restore another backup")?;
+        let identity = Identity::new(0, &own.node_id, &own.organization, "");
+        // The epoch is unknown. A random one matches no running manager.
+        let member = (identity, Epoch::new(new_epoch_id()));
+        let mut report = salvage::salvage_backup(source, target, &ring, member, None)?;
+        report
+            .losses
+            .push("the time of the backup, so the data is older than shown".to_owned());
+        return Ok(report);
+    };
+
+    let mut identity = Identity::new(
+        manifest.raft_id,
+        &header.node_id,
+        &header.cluster_id,
+        &manifest.address,
+    );
+    identity.created_unix_s = u64::try_from(header.created_unix_s).unwrap_or_default();
+    let member = (identity, Epoch::new(manifest.epoch));
+
+    let mut counts = TableCounts::default();
+    for table in Table::ALL {
+        *counts.of_mut(table) = manifest.objects.get(table.name()).copied().unwrap_or(0);
+    }
+    let applied = LogPosition {
+        index: header.applied,
+        term: manifest.applied_term,
+    };
+    Ok(salvage::salvage_backup(
+        source,
+        target,
+        &ring,
+        member,
+        Some(Contents { applied, counts }),
+    )?)
+}
+
+/// Copies the certificates and settings of an extracted backup, except those that are `damaged`.
+/// A damaged node key is still copied, because it holds the data keys.
+fn copy_node_files(
+    source: &StateDir,
+    target: &StateDir,
+    damaged: &[String],
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    for name in damaged {
+        if name != "certificates/swarm-node.key" {
+            if_exists(fs::remove_file(source.path().join(name)))
+                .with_context(|| format!("cannot remove the copy of {name}"))?;
+        }
+        // The other files are created again from the cluster's state.
+        if name == "node.json" {
+            report.losses.push(
+                "this host's saved addresses, and the record of its paired Engine".to_owned(),
+            );
+        }
+    }
+
+    quarantine::copy_files(&source.certificates(), &target.certificates())
+        .context("cannot copy the certificates")?;
+    for name in ["node.json", "state.json"] {
+        let content = if_exists(fs::read(source.path().join(name)))
+            .with_context(|| format!("cannot read the copy of {name}"))?;
+        if let Some(content) = content {
+            write_atomic(&target.path().join(name), &content, FILE_MODE)?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks every checksum and index of salvaged data.

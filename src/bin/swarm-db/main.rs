@@ -95,7 +95,7 @@ enum Command {
     ImportDocker(import::Args),
     /// Give up a manager's raft data, so that its next start joins again
     Rejoin(recover::RejoinArgs),
-    /// Make the best of a corrupt or quarantined last copy of the state
+    /// Make the best of a corrupt or quarantined last copy of the state, or a damaged backup
     Salvage(recover::SalvageArgs),
     /// Renew a stopped manager's certificate offline
     RenewCerts(renew_certs::Args),

@@ -4,7 +4,7 @@
 //! headers. With autolock, the unlock key encrypts them in turn; it is then the key encryption key
 //! (KEK).
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use zeroize::Zeroizing;
 
 use super::dek::DekHeaders;
@@ -14,6 +14,10 @@ use crate::api::time;
 use crate::storage::backup::Backup;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::state_dir::StateDir;
+
+/// The remedy for a key file that is lost or damaged. Without its data keys, no data is readable.
+pub(crate) const LOST_KEY_ADVICE: &str = "restore an intact backup with `swarm-db restore` or, if other \
+    managers are left, join them with an empty state directory";
 
 /// An unlocked node key file.
 pub struct NodeKey {
@@ -32,6 +36,11 @@ impl NodeKey {
             "{} is not a state or swarm directory: there is no node key {name}",
             dir.path().display()
         );
+        ensure!(
+            path.try_exists().unwrap_or(true),
+            "the node key {name} is missing; {LOST_KEY_ADVICE}"
+        );
+
         let content = std::fs::read(&path).map(Zeroizing::new);
         let content = content.with_context(|| format!("cannot read the node key {name}"))?;
         NodeKey::parse(&content, &name, "when the node stopped", keys)
@@ -59,9 +68,7 @@ impl NodeKey {
         keys: &[UnlockKey],
     ) -> anyhow::Result<NodeKey> {
         let Some(key_file) = ParsedKeyFile::parse(content) else {
-            bail!(
-                "{name} is not a node key; if this is an encrypted backup, use `swarm-db restore`"
-            );
+            bail!("{name} is not a node key; {LOST_KEY_ADVICE}");
         };
         let kek = key_file.find_kek(keys).ok().with_context(|| {
             let hint = match keys {
@@ -73,7 +80,8 @@ impl NodeKey {
             )
         })?;
         let deks = key_file.deks(&kek);
-        let deks = deks.with_context(|| format!("invalid node key {name}"))?;
+        let deks =
+            deks.map_err(|error| anyhow!("invalid node key {name}: {error}; {LOST_KEY_ADVICE}"))?;
         Ok(NodeKey { kek, deks })
     }
 

@@ -166,6 +166,22 @@ impl Cipher {
         chunk.truncate(plaintext_len);
         Some(())
     }
+
+    /// Decrypts a damaged chunk in place, without authenticating it. The caller must not trust the
+    /// result, which may end in garbage where the tag was.
+    ///
+    /// GCM is a stream cipher, so encrypting the ciphertext again yields the plaintext, and a flipped
+    /// bit stays one flipped bit. The new tag is discarded, because it reuses a nonce.
+    pub(crate) fn decrypt_unauthenticated(
+        &self,
+        position: ChunkPosition<'_>,
+        chunk: &mut Vec<u8>,
+    ) -> Result<(), BackupError> {
+        let plaintext_len = chunk.len().min(CHUNK_BYTES);
+        self.seal(position, chunk)?;
+        chunk.truncate(plaintext_len);
+        Ok(())
+    }
 }
 
 fn nonce(position: ChunkPosition<'_>) -> Nonce {

@@ -25,6 +25,7 @@
 //! Callers supply the data keys; this module does not parse key files.
 
 mod cipher;
+pub(crate) mod damaged;
 mod error;
 mod files;
 mod manifest;

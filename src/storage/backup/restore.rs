@@ -103,7 +103,7 @@ pub(crate) fn unseal(
 }
 
 /// Rejects a backup from a newer major version of RocksDB.
-fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> {
+pub(super) fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> {
     let found = backup.header.database_version.clone();
     let major = |version: &str| version.split('.').next()?.parse::<u32>().ok();
     if major(&found) > major(ROCKSDB_VERSION) {

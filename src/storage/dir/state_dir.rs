@@ -199,6 +199,9 @@ impl StateDir {
     /// Like [`StateDir::open`], but fails instead of creating a mistyped directory.
     pub(crate) fn open_existing(path: &Path) -> Result<StateDir, StateDirError> {
         drop(StateDir::open_shared(path)?);
+        if is_backup(path) {
+            return Err(StateDirError::Backup(shell_word(&path.to_string_lossy())));
+        }
         StateDir::open(path)
     }
 
@@ -335,6 +338,13 @@ impl StateDir {
     pub(crate) fn free_bytes(&self) -> Result<u64, StateDirError> {
         free_bytes(&self.path)
     }
+}
+
+/// Returns whether `path` is a backup, even if the backup has lost its manifest. A state directory
+/// differs in having a lock file, a raft log and a watermark.
+pub fn is_backup(path: &Path) -> bool {
+    let has = |name: &str| path.join(name).exists();
+    has(BACKUP_FILE) || (has("raft/db") && !has("LOCK") && !has("raft/log") && !has("raft/MARK"))
 }
 
 /// Returns the bytes that this process can still write to the file system of `path`.

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::Db;
-use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir, StateDirError};
+use crate::storage::dir::state_dir::{StateDir, StateDirError, is_backup};
 use crate::storage::log::scan;
 use crate::storage::log::{LogPosition, Overlay, RaftLog, Watermark};
 
@@ -117,8 +117,7 @@ fn open_log(
 
 /// Explains why the directory has no raft log, if it is a backup.
 pub(crate) fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
-    let is_backup = dir.path().join(BACKUP_FILE).exists();
-    is_backup
+    is_backup(dir.path())
         .then_some("a backup, which has no log; use `swarm-db restore` to create a state directory")
 }
 

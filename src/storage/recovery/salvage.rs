@@ -46,8 +46,8 @@ const NAMES_MAX: usize = 1000;
 /// The findings of a salvage.
 #[derive(Debug, Default)]
 pub struct Report {
-    faults: Vec<String>,
-    losses: Vec<String>,
+    pub(crate) faults: Vec<String>,
+    pub(crate) losses: Vec<String>,
     /// Possible losses, which only the operator can confirm.
     doubts: Vec<String>,
 }
@@ -100,7 +100,7 @@ pub(crate) enum SalvageError {
     #[error("cannot replay the raft log: {0}")]
     Replay(String),
     #[error(
-        "the cluster's keys are lost ({}); restore a backup with `swarm-db restore`",
+        "the cluster's keys are lost ({}); restore an intact backup with `swarm-db restore`",
         .0.faults.join("; ")
     )]
     Unusable(Report),
@@ -119,22 +119,12 @@ pub(crate) fn salvage(
 ) -> Result<Report, SalvageError> {
     let mut report = Report::default();
     let scratch = target.path().join("scratch");
-    let opened = damaged::open(source, &scratch.join("db"), ring, &mut report.faults);
-    let (old_db, condition) = match opened {
-        Err(error) if error.kind() == FailureKind::Corruption => {
-            report.faults.push(error.to_string());
-            let empty = Db::create(&scratch.join("empty"), ring, &DbOptions::default())?;
-            (Arc::new(empty), Condition::Incomplete)
-        }
-        opened => opened?,
-    };
-
+    let (old_db, condition) = open_database(source, &scratch, ring, &mut report)?;
     let applied = old_db.applied()?;
     let old_log = open_log_prefix(source, &scratch.join("log"), ring, applied, &mut report);
     let old_log = old_log.inspect_err(|error| report.faults.push(error.to_string()));
 
-    let RaftStores { db, mut log, .. } =
-        RaftStores::open(target, ring, &RaftStoreOptions::default())?;
+    let RaftStores { db, log, .. } = RaftStores::open(target, ring, &RaftStoreOptions::default())?;
 
     // Load the objects. After an interrupted snapshot install, the log belongs to an earlier history
     // than the database, and must not be used.
@@ -146,26 +136,28 @@ pub(crate) fn salvage(
         let start = log.last_compacted().index;
         !is_foreign(log) && readable_end(log, start) >= applied.index.max(start + 1)
     });
-    match whole_log {
+    let current_from = match whole_log {
         // A log that was never compacted makes up for any damage to the database.
-        Some(log) if log.last_compacted().index == 0 => {}
+        Some(log) if log.last_compacted().index == 0 => None,
         Some(log)
             if condition == Condition::Incomplete
                 || (condition == Condition::Repaired
                     && applied.index < log.last_compacted().index) =>
         {
             rewrite_from_log(&old_db, log, &mut report)?;
-            copy_objects(&old_db.view(), &db, log.first_index(), &mut report)?;
+            Some(log.first_index())
         }
-        None if condition == Condition::Incomplete => {
-            copy_objects(&old_db.view(), &db, u64::MAX, &mut report)?;
-        }
-        _ => copy_objects(&old_db.view(), &db, 0, &mut report)?,
+        None if condition == Condition::Incomplete => Some(u64::MAX),
+        _ => Some(0),
+    };
+    if let Some(current_from) = current_from {
+        let expected = Contents::read(&old_db)?;
+        copy_objects(&old_db.view(), &db, &expected, current_from, &mut report)?;
     }
     drop(old_db);
 
     // Replay the entries that follow the loaded state, up to the first unreadable entry.
-    let store = Store::open(db.clone())?;
+    let store = Store::open(db)?;
     let watermark = super::read_watermark(source).unwrap_or_default();
     let mut last = watermark.last.index;
     if let Ok(old_log) = &old_log {
@@ -197,17 +189,95 @@ pub(crate) fn salvage(
             .push(format!("{count} writes that depend on lost objects"));
     }
 
+    let report = finish(&store, log, identity, &epoch, report)?;
+    remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
+    Ok(report)
+}
+
+/// The position and the object counts that a database should have.
+pub(crate) struct Contents {
+    pub applied: LogPosition,
+    pub counts: TableCounts,
+}
+
+impl Contents {
+    /// Returns the contents according to the database's own records.
+    fn read(db: &Db) -> Result<Contents, DbError> {
+        Ok(Contents {
+            applied: db.applied()?,
+            counts: db.record(meta::COUNTS)?.unwrap_or_default(),
+        })
+    }
+}
+
+/// Builds raft data in the empty directory `target` from the files of a backup, which has no log.
+/// `expected` is `None` if the backup's manifest is damaged.
+pub(crate) fn salvage_backup(
+    source: &StateDir,
+    target: &StateDir,
+    ring: &DekRing,
+    (identity, epoch): (Identity, Epoch),
+    expected: Option<Contents>,
+) -> Result<Report, SalvageError> {
+    let mut report = Report::default();
+    let scratch = target.path().join("scratch");
+    let (old_db, condition) = open_database(source, &scratch, ring, &mut report)?;
+
+    // The manifest tells what the database held, even if the database has lost that record.
+    let expected = match expected {
+        Some(expected) => expected,
+        None => Contents::read(&old_db)?,
+    };
+    let is_complete = condition != Condition::Incomplete && old_db.applied()? == expected.applied;
+    let current_from = if is_complete { 0 } else { u64::MAX };
+
+    let RaftStores { db, log, .. } = RaftStores::open(target, ring, &RaftStoreOptions::default())?;
+    copy_objects(&old_db.view(), &db, &expected, current_from, &mut report)?;
+    drop(old_db);
+
+    let report = finish(&Store::open(db)?, log, identity, &epoch, report)?;
+    remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
+    Ok(report)
+}
+
+/// Opens the source's database, or a repaired copy of it in `scratch`. A database that is beyond
+/// repair counts as empty.
+fn open_database(
+    source: &StateDir,
+    scratch: &Path,
+    ring: &DekRing,
+    report: &mut Report,
+) -> Result<(Arc<Db>, Condition), SalvageError> {
+    match damaged::open(source, &scratch.join("db"), ring, &mut report.faults) {
+        Err(error) if error.kind() == FailureKind::Corruption => {
+            report.faults.push(error.to_string());
+            let empty = Db::create(&scratch.join("empty"), ring, &DbOptions::default())?;
+            Ok((Arc::new(empty), Condition::Incomplete))
+        }
+        opened => Ok(opened?),
+    }
+}
+
+/// Makes the salvaged objects durable, and starts the new log after them.
+fn finish(
+    store: &Store,
+    mut log: RaftLog,
+    identity: Identity,
+    epoch: &Epoch,
+    mut report: Report,
+) -> Result<Report, SalvageError> {
     if store.len(Table::Cluster) == 0 {
         return Err(SalvageError::Unusable(report));
     }
-    keep_manager_role(&store, &identity.node_id, &mut report)?;
+
+    keep_manager_role(store, &identity.node_id, &mut report)?;
     store.flush()?;
+    let at = store.db().applied()?;
     store.close();
-    let at = db.applied()?;
+
     log.claim_restored(identity, at, at.term, "salvaged data")?;
-    log.set_epoch(&epoch)?;
+    log.set_epoch(epoch)?;
     log.close()?;
-    remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
     Ok(report)
 }
 
@@ -347,14 +417,14 @@ fn rewrite_from_log(
 fn copy_objects(
     view: &View,
     db: &Arc<Db>,
+    expected: &Contents,
     current_from: u64,
     report: &mut Report,
 ) -> Result<(), StoreError> {
-    let counts: TableCounts = view.record(meta::COUNTS)?.unwrap_or_default();
     let store = Store::open(db.clone())?;
     for table in Table::ALL {
         copy_table(view, table, &store)?;
-        let stored = counts.of(table);
+        let stored = expected.counts.of(table);
         if let lost @ 1.. = stored.saturating_sub(store.len(table)) {
             report
                 .losses
@@ -371,7 +441,7 @@ fn copy_objects(
         &rows::read_membership(view).unwrap_or_default(),
     )?;
     changes.delete(ColumnFamily::Meta, meta::DISCARDED);
-    changes.put_record(meta::APPLIED, &view.db().applied()?)?;
+    changes.put_record(meta::APPLIED, &expected.applied)?;
     Ok(changes.commit_synced()?)
 }
 
@@ -526,8 +596,8 @@ fn report_doubts(
     report.doubt_objects(table, "may have been deleted, and have returned", unindexed);
     if unconfirmed > 0 {
         report.doubts.push(format!(
-            "{unconfirmed} {} objects are older than the raft log, and may be outdated or have been \
-             deleted",
+            "{unconfirmed} {} objects may be outdated or have been deleted, since no log entry \
+             confirms them",
             table.name()
         ));
     }

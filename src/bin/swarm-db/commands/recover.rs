@@ -1,16 +1,20 @@
 //! `swarm-db rejoin` and `swarm-db salvage`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use tempfile::TempDir;
 
 use super::Outcome;
 use crate::directory::reject_docker;
 use swarm_manager::cli::output::print_line;
+use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::CaPassphrases;
+use swarm_manager::node::daemon::{adopt_address, start_remedy};
 use swarm_manager::node::offline;
-use swarm_manager::storage::dir::remedy::Remedy;
+use swarm_manager::storage::dir::remedy::{PACKAGED_DIR, Remedy};
+use swarm_manager::storage::dir::state_dir::is_backup;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -28,10 +32,17 @@ pub struct RejoinArgs {
 #[command(after_help = "\
 Use this only if no other manager is left. The result starts like a restored backup, and the
 original is kept in the quarantine directory. A node that has given up its data is rebuilt from its
-newest quarantined copy.")]
+newest quarantined copy.
+
+A damaged backup is never changed. Its readable parts are restored to TARGET. Without TARGET, the
+command works in $TMPDIR, and only reports what would be lost.")]
 pub struct SalvageArgs {
-    /// State directory of a stopped node
+    /// State directory of a stopped node, or a damaged backup
     dir: PathBuf,
+    /// For a backup: state directory to create; must be empty or absent
+    target: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: PassphraseArgs,
     #[command(flatten)]
     unlock: UnlockArgs,
 }
@@ -51,7 +62,18 @@ pub fn rejoin(args: &RejoinArgs) -> anyhow::Result<Outcome> {
 
 pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
     reject_docker(&args.dir)?;
-    let (keys, passphrases) = (args.unlock.read()?, CaPassphrases::from_env()?);
+    if is_backup(&args.dir) {
+        return salvage_backup(args)
+            .with_context(|| format!("cannot salvage the backup {}", args.dir.display()));
+    }
+    ensure!(
+        args.target.is_none(),
+        "{} is not a backup; to salvage a state directory in place, name no target",
+        args.dir.display()
+    );
+
+    let keys = args.unlock.read()?;
+    let passphrases = CaPassphrases::from_env()?;
     let salvage = offline::salvage(&args.dir, &keys, &passphrases).context("cannot salvage")?;
     print_line(format!(
         "{}\n{}\nThe original is kept in {}.\nRun `swarm-db rejoin` on each former manager before \
@@ -62,4 +84,54 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
         Remedy::StartRestored.advice(&args.dir)
     ))?;
     Ok(Outcome::Success)
+}
+
+/// Salvages a backup into the target. Without a target, only reports the losses.
+fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
+    let Some(target) = &args.target else {
+        let scratch =
+            TempDir::with_prefix("swarm-db-").context("cannot create a directory in $TMPDIR")?;
+        let salvaged = stage_backup(args, scratch.path())?;
+        print_line(format!(
+            "{}\n{}\nNothing was written. To restore this data, repeat the command with an empty \
+             state directory, such as {PACKAGED_DIR}, as its last argument.",
+            salvaged.report, salvaged.preview
+        ))?;
+        return Ok(Outcome::Success);
+    };
+
+    let salvaged = stage_backup(args, target)?;
+    let adopted = adopt_address(salvaged.staging.path(), &salvaged.managers)?;
+    let next = start_remedy(salvaged.staging.path())?;
+    salvaged.staging.commit()?;
+
+    print_line(format!(
+        "{}\n{}\n{}The backup is unchanged.\nNext, {}.",
+        salvaged.report,
+        salvaged.preview,
+        adopted.advice(),
+        next.advice(target)
+    ))?;
+    Ok(Outcome::Success)
+}
+
+/// Builds the salvaged state inside `target`, without committing it.
+fn stage_backup(args: &SalvageArgs, target: &Path) -> anyhow::Result<offline::SalvagedBackup> {
+    let backup = args.dir.canonicalize()?;
+    let nearest_existing = std::path::absolute(target)?
+        .ancestors()
+        .find_map(|path| path.canonicalize().ok());
+    ensure!(
+        !nearest_existing.is_some_and(|path| path.starts_with(&backup)),
+        "{} is inside the backup; choose another directory",
+        target.display()
+    );
+
+    offline::salvage_backup(
+        &args.dir,
+        args.passphrase.read()?.as_ref(),
+        target,
+        &args.unlock.read()?,
+        &CaPassphrases::from_env()?,
+    )
 }

@@ -1,0 +1,223 @@
+//! Copying the readable parts of a damaged backup, as the first step of its salvage.
+//!
+//! A restore stops at the first file that does not match the manifest. Here, every file is copied as
+//! far as it can be read, and the damaged files are listed. The backup itself is only read.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+use serde::Deserialize as _;
+
+use super::cipher::{
+    CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher, CipherParams, Passphrase,
+};
+use super::error::BackupError;
+use super::files::{create, read_chunk};
+use super::manifest::{BackupHeader, FileEntry, Manifest};
+use super::read::Backup;
+use super::restore::check_rocksdb_version;
+use crate::storage::db::active::FIRST_NUMBER;
+use crate::storage::dir::files::{children, parent_of};
+use crate::storage::dir::state_dir::{BACKUP_FILE, FILE_MODE, create_dir};
+use crate::storage::failure::FailureKind;
+
+/// The part of a damaged `BACKUP` file that is searched for the encryption parameters.
+const HEADER_BYTES_MAX: u64 = 64 << 10;
+
+/// A backup of which any file may be damaged or missing.
+pub(crate) struct DamagedBackup {
+    path: PathBuf,
+    /// The contents of the `BACKUP` file, unless that file is damaged.
+    pub description: Option<(BackupHeader, Manifest)>,
+    cipher: Option<Cipher>,
+}
+
+#[derive(PartialEq)]
+enum FileState {
+    Intact,
+    Damaged,
+}
+
+impl DamagedBackup {
+    /// Opens a backup. `passphrase` is needed if the backup is encrypted.
+    pub(crate) fn open(
+        path: &Path,
+        passphrase: Option<&Passphrase>,
+    ) -> Result<DamagedBackup, BackupError> {
+        let (description, cipher) = match Backup::open(path, passphrase) {
+            Ok(backup) => {
+                check_rocksdb_version(&backup)?;
+                (Some((backup.header, backup.manifest)), backup.cipher)
+            }
+            Err(BackupError::Corrupt { .. } | BackupError::Incomplete { .. }) => {
+                (None, recover_cipher(path, passphrase)?)
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(DamagedBackup {
+            path: path.to_owned(),
+            description,
+            cipher,
+        })
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.cipher.is_some()
+    }
+
+    /// Writes the plaintext of all files to the new directory `target`. Returns the relative paths of
+    /// the files that are damaged or missing. The content of those files is not authenticated.
+    pub(crate) fn extract(&self, target: &Path) -> Result<Vec<String>, BackupError> {
+        let mut damaged = Vec::new();
+        let files: Vec<(String, Option<&FileEntry>)> = match &self.description {
+            Some((_, manifest)) => manifest
+                .files
+                .iter()
+                .map(|entry| (entry.path.clone(), Some(entry)))
+                .collect(),
+            None => {
+                damaged.push(BACKUP_FILE.to_owned());
+                let names = list_files(&self.path).map_err(BackupError::io("list", &self.path))?;
+                names.into_iter().map(|name| (name, None)).collect()
+            }
+        };
+
+        // The cipher numbers the files from 1, because 0 is the manifest.
+        for ((name, entry), number) in files.into_iter().zip(1..) {
+            if self.extract_file(&name, number, entry, &target.join(&name))? == FileState::Damaged {
+                damaged.push(name);
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// Copies a file up to its end or its first bad sector.
+    fn extract_file(
+        &self,
+        name: &str,
+        number: u32,
+        entry: Option<&FileEntry>,
+        target: &Path,
+    ) -> Result<FileState, BackupError> {
+        let source = self.path.join(name);
+        create_dir(parent_of(target))?;
+        let Some(input) = unless_damaged(File::open(&source), &source)? else {
+            return Ok(FileState::Damaged);
+        };
+        let mut input = BufReader::new(input);
+        let mut output = create(target, FILE_MODE)?;
+
+        let stored_chunk_bytes = match self.cipher {
+            Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
+            None => CHUNK_BYTES,
+        };
+        let mut remaining = entry.map_or(usize::MAX, |entry| entry.bytes as usize);
+        let mut hash = Context::new(&SHA256);
+        let mut state = FileState::Intact;
+        for chunk_index in 0.. {
+            let Some((mut chunk, is_last)) =
+                unless_damaged(read_chunk(&mut input, stored_chunk_bytes), &source)?
+            else {
+                return Ok(FileState::Damaged);
+            };
+
+            if let Some(cipher) = &self.cipher {
+                let position = ChunkPosition {
+                    file: number,
+                    name,
+                    chunk: chunk_index,
+                    is_last,
+                };
+                // A failed authentication erases the chunk.
+                let ciphertext = chunk.clone();
+                if cipher.unseal(position, &mut chunk).is_none() {
+                    state = FileState::Damaged;
+                    chunk = ciphertext;
+                    cipher.decrypt_unauthenticated(position, &mut chunk)?;
+                }
+            }
+
+            chunk.truncate(remaining);
+            remaining -= chunk.len();
+            hash.update(&chunk);
+            output
+                .write_all(&chunk)
+                .map_err(BackupError::io("write", target))?;
+            if is_last || remaining == 0 {
+                break;
+            }
+        }
+
+        // The hash has the last word: if only an authentication tag is damaged, the content is intact.
+        Ok(match entry {
+            Some(entry) if HEXLOWER.encode(hash.finish().as_ref()) == entry.sha256 => {
+                FileState::Intact
+            }
+            Some(_) => FileState::Damaged,
+            None => state,
+        })
+    }
+}
+
+/// Returns `None` for a missing file or a bad sector. Other errors, such as a lack of permission,
+/// can be fixed and must not be taken for a loss.
+fn unless_damaged<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>, BackupError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if FailureKind::of_io(&error) == FailureKind::Corruption => Ok(None),
+        Err(error) => Err(BackupError::io("read", path)(error)),
+    }
+}
+
+/// Derives the cipher from a damaged `BACKUP` file. Returns `None` if the file has no readable
+/// encryption parameters.
+fn recover_cipher(
+    backup: &Path,
+    passphrase: Option<&Passphrase>,
+) -> Result<Option<Cipher>, BackupError> {
+    let path = backup.join(BACKUP_FILE);
+    let mut content = Vec::new();
+    let read =
+        File::open(&path).and_then(|file| file.take(HEADER_BYTES_MAX).read_to_end(&mut content));
+    unless_damaged(read, &path)?;
+
+    let text = String::from_utf8_lossy(&content);
+    let Some((_, json)) = text.split_once("\"sealing\":") else {
+        return Ok(None);
+    };
+    let Ok(params) = CipherParams::deserialize(&mut serde_json::Deserializer::from_str(json))
+    else {
+        return Ok(None);
+    };
+
+    let passphrase = passphrase.ok_or_else(|| BackupError::NeedsPassphrase {
+        path: backup.to_owned(),
+    })?;
+    Cipher::open(backup, &params, passphrase).map(Some)
+}
+
+/// Lists the files of a backup without its manifest. The order is the one in which a backup is
+/// written, because a file's position is part of its nonce.
+fn list_files(backup: &Path) -> io::Result<Vec<String>> {
+    let sorted_files = |directory: &str| -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for path in children(&backup.join(directory))? {
+            names.push(format!(
+                "{directory}/{}",
+                path.file_name().unwrap_or_default().display()
+            ));
+        }
+        names.sort();
+        Ok(names)
+    };
+
+    let mut names = sorted_files("certificates")?;
+    names.extend(["node.json", "raft/FORMAT", "state.json"].map(String::from));
+    names.extend(sorted_files(&format!("raft/db/{FIRST_NUMBER}"))?);
+    names.push("raft/db/ACTIVE".to_owned());
+    names.retain(|name| fs::metadata(backup.join(name)).is_ok_and(|file| file.is_file()));
+    Ok(names)
+}
