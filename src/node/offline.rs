@@ -129,8 +129,7 @@ pub fn salvage(
     let mut copy = None;
     if !has_whole_history(&dir, keys)? {
         copy = Some(newest_copy(&dir, own.as_ref(), keys)?);
-    } else if own.is_some_and(|own| own.role == Some(Role::Manager)) && preview(&dir, keys).is_ok()
-    {
+    } else if own.is_some_and(|own| own.role == Some(Role::Manager)) && is_intact(&dir, keys) {
         bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
     }
     let staging = dir.quarantine().join(STAGING_DIR);
@@ -317,6 +316,19 @@ fn verify(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<()> {
          another disk, and salvage it there"
     );
     Ok(())
+}
+
+/// Returns whether the raft data can be recovered as it is, and all its rows are readable.
+fn is_intact(dir: &StateDir, keys: &[UnlockKey]) -> bool {
+    let check_rows = || -> anyhow::Result<_> {
+        let inspection = Inspection::open(
+            dir.view(),
+            &data_keys(dir, keys)?,
+            &RaftStoreOptions::default(),
+        )?;
+        Ok(inspection.check()?)
+    };
+    preview(dir, keys).is_ok() && check_rows().is_ok_and(|report| report.is_clean())
 }
 
 fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<DekRing> {

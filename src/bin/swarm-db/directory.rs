@@ -8,13 +8,14 @@ use tempfile::TempDir;
 
 use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
 use crate::print::Format;
+use crate::verdict::check_backup;
 use swarm_manager::cli::passphrase::{PassphraseArgs, unseal};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::backup::Passphrase;
-use swarm_manager::storage::dir::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::{StateDir, is_backup};
 use swarm_manager::storage::inspect::Inspection;
 
 /// The arguments that the read-only commands share.
@@ -73,11 +74,15 @@ impl Directory {
         }
 
         let unsealed = unseal(path, passphrase)?;
-        let dir = StateDir::open_to_read(unsealed.as_ref().map_or(path, TempDir::path))?;
-        let ring = NodeKey::read(&dir, keys)?.ring()?;
-        let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
+        let path = unsealed.as_ref().map_or(path, TempDir::path);
+        let inspection = open_inspection(path, keys);
+
+        // If a damaged backup does not open, its manifest tells best which file is to blame.
+        if inspection.is_err() && is_backup(path) {
+            check_backup(path)?;
+        }
         Ok(Directory {
-            inspection,
+            inspection: inspection?,
             docker: None,
             unsealed,
         })
@@ -100,6 +105,12 @@ impl Deref for Directory {
     fn deref(&self) -> &Inspection {
         &self.inspection
     }
+}
+
+fn open_inspection(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Inspection> {
+    let dir = StateDir::open_to_read(path)?;
+    let ring = NodeKey::read(&dir, keys)?.ring()?;
+    Ok(Inspection::open(dir, &ring, &RaftStoreOptions::default())?)
 }
 
 /// Fails for a Docker Engine's directory. Used by commands that support only `swarmd`'s format.

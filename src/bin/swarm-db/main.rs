@@ -19,6 +19,7 @@ mod redact;
 #[path = "../../testutil/reference/commands.rs"]
 mod reference;
 mod restore_source;
+mod verdict;
 
 use std::process::ExitCode;
 
@@ -29,7 +30,6 @@ use commands::{
     restore, stats, verify,
 };
 use swarm_manager::cli::output::{error_chain, print_completion};
-use swarm_manager::storage::backup::BackupError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,7 +54,7 @@ Examples:
 Exit status:
   0  success
   1  invalid arguments, or the directory cannot be opened
-  2  corrupt or unreadable data (inspect: a manager would refuse to start)
+  2  corrupt or unreadable data (inspect: a manager could not run, or a restore would fail)
   3  the directories differ (diff)
 
 A backup can be used in place of a state directory, but has no raft log. An encrypted one needs
@@ -154,9 +154,12 @@ fn main() -> ExitCode {
 
     let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
     exit_code.unwrap_or_else(|error| {
-        eprintln!("Error: {}", error_chain(&error));
-        let is_corrupt_backup = matches!(error.downcast_ref(), Some(BackupError::Corrupt { .. }));
-        if is_corrupt_backup || error.is::<docker::Corruption>() {
+        let refusal = verdict::describe_refusal(&error);
+        eprintln!(
+            "Error: {}",
+            refusal.as_ref().unwrap_or(&error_chain(&error))
+        );
+        if refusal.is_some() || error.is::<docker::Corruption>() {
             ExitCode::from(Outcome::Corrupt as u8)
         } else {
             ExitCode::FAILURE

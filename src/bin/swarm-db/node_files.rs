@@ -8,10 +8,12 @@ use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Expiry;
 use swarm_manager::identity::{KeyFile, NodeKey, RootCa, UnlockKey, tls};
+use swarm_manager::node::daemon::check_settings;
+use swarm_manager::storage::dir::remedy::shell_word;
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 
-/// Checks the certificate chain, the keys and the manager list,
-/// and that the raft data belongs to the node in the certificate.
+/// Checks the certificate chain, the keys, the settings and the manager list, and that
+/// the raft data belongs to the node in the certificate.
 pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
     let dir = inspection.dir();
     dir.check_links()?;
@@ -20,8 +22,9 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     let key_file = KeyFile::new(&certificates, NodeKey::read(dir, unlock_keys)?.kek);
     let error_context = |path: &std::path::Path| {
         format!(
-            "cannot use {} (`swarm-db renew-certs` replaces it)",
-            path.display()
+            "cannot use {} (`swarm-db renew-certs {}` replaces it)",
+            path.display(),
+            shell_word(&dir.path().to_string_lossy())
         )
     };
 
@@ -63,5 +66,5 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     let path = dir.state_json();
     remotes::load(&path)
         .with_context(|| format!("cannot use {} (it can be deleted)", path.display()))?;
-    Ok(())
+    check_settings(dir)
 }

@@ -181,3 +181,8 @@ fn advise_salvage(error: ManagerError, dir: &StateDir) -> ManagerError {
 pub fn last_write(dir: &StateDir) -> Option<SystemTime> {
     dir.raft_watermark().metadata().ok()?.modified().ok()
 }
+
+/// Returns whether a stored fence keeps the member `raft_id` out of elections.
+pub fn is_fenced(dir: &StateDir, raft_id: u64) -> bool {
+    stored_fence::read(dir, raft_id).is_raised()
+}

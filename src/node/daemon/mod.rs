@@ -65,7 +65,7 @@ pub use mounts::stale_containers;
 use pairing::Pairing;
 pub use restored_address::{Adopted, adopt_address};
 use settings::Settings;
-pub use settings::{engine_data_root, start_remedy};
+pub use settings::{check_settings, engine_data_root, start_remedy};
 use status::StatusTask;
 
 /// The process exits if a graceful stop takes longer. A leader whose peers have just fallen silent

@@ -54,7 +54,12 @@ impl Settings {
         let path = dir.node_json();
         let context = || format!("cannot read {}", path.display());
         match files::if_exists(std::fs::read(&path)).with_context(context)? {
-            Some(content) => serde_json::from_slice(&content).with_context(context),
+            Some(content) => serde_json::from_slice(&content).with_context(|| {
+                format!(
+                    "{} (copy it from a backup; it can be deleted if flags give the addresses)",
+                    context()
+                )
+            }),
             None => Ok(Settings::default()),
         }
     }
@@ -118,6 +123,11 @@ impl Settings {
             config.join_addr.clone_from(&self.join_addr);
         }
     }
+}
+
+/// Fails if the node in `dir` could not read its settings at a start.
+pub fn check_settings(dir: &StateDir) -> anyhow::Result<()> {
+    Settings::load(dir).map(drop)
 }
 
 /// Returns the data root of the Engine beside the stopped manager in `dir`, or else Docker's

@@ -29,13 +29,18 @@ pub fn restore(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Staging, BackupError> {
-    check_rocksdb_version(backup)?;
     Staging::check(target, RESTORE_STAGING)?;
-    backup.verify(observe)?;
+    check(backup, observe)?;
 
     // The target is touched only once the whole backup is known to be intact.
     let staging = Staging::begin(target, RESTORE_STAGING)?;
     fill(staging, backup, ring, observe)
+}
+
+/// Fails if [`restore`] would refuse the backup. Reads all its files, and writes nothing.
+pub fn check(backup: &Backup, observe: Observer<'_>) -> Result<(), BackupError> {
+    check_rocksdb_version(backup)?;
+    backup.verify(observe)
 }
 
 /// Like [`restore`], for the directory of a running `swarmd` that is in no cluster.

@@ -50,8 +50,9 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Read limit for `LOCK`, which holds only a process ID.
 const LOCK_TEXT_BYTES_MAX: u64 = 32;
 /// Entries allowed in a directory that is used as a state directory for the first time.
-const KNOWN_NAMES: [&str; 9] = [
+const KNOWN_NAMES: [&str; 10] = [
     "LOCK",
+    "node.sock",
     "certificates",
     "state.json",
     "node.json",

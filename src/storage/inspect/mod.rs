@@ -70,6 +70,29 @@ impl Inspection {
         })
     }
 
+    /// Verifies the table files and loads the store, as a starting manager does. If either fails,
+    /// [`Inspection::report`] calls the directory unusable from now on.
+    pub fn verify_database(&mut self) {
+        let (Ok(_), Ok(db)) = (&self.stores.status, &self.stores.db) else {
+            return;
+        };
+        if let Err(error) = db.verify_tables() {
+            self.stores.status = Err(error.into());
+        } else if let Err(error) = self.store() {
+            self.stores.status = Err(OpenError::Other(error.to_string()));
+        }
+    }
+
+    /// Returns whether the raft data is unusable because of corruption, rather than for a reason
+    /// such as missing permissions or a newer format.
+    pub fn is_corrupt(&self) -> bool {
+        let ReadOnlyStores {
+            db, log, status, ..
+        } = &self.stores;
+        let errors = [db.as_ref().err(), log.as_ref().err(), status.as_ref().err()];
+        status.is_err() && errors.into_iter().flatten().all(OpenError::is_corruption)
+    }
+
     /// If a manager cannot start because the database is damaged, reads from a temporary, repaired
     /// copy from now on. Returns warnings that name the damaged files.
     pub fn read_past_damage(&mut self) -> Vec<String> {

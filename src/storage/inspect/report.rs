@@ -8,7 +8,7 @@ use crate::api::time::rfc3339_secs;
 use crate::storage::StoreError;
 use crate::storage::db::Db;
 use crate::storage::dir::files::total_file_bytes;
-use crate::storage::dir::state_dir::StateDir;
+use crate::storage::dir::state_dir::{StateDir, is_backup};
 use crate::storage::log::scan;
 use crate::storage::log::{Overlay, RaftLog};
 use crate::storage::membership::GroupMember;
@@ -38,6 +38,8 @@ pub struct StartupStatus {
 pub enum Part<T> {
     Read(T),
     Unreadable(String),
+    /// The directory is not meant to have this part. A backup has no raft log.
+    Absent,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -91,6 +93,7 @@ pub(crate) fn build(dir: &StateDir, stores: &ReadOnlyStores) -> Report {
         startup: startup_status(stores),
         log: match &stores.log {
             Ok(log) => Part::Read(log_report(log)),
+            Err(_) if is_backup(dir.path()) => Part::Absent,
             Err(error) => Part::Unreadable(error.to_string()),
         },
         database: match stores.db.as_ref().map(db_report) {
@@ -114,7 +117,9 @@ fn startup_status(stores: &ReadOnlyStores) -> StartupStatus {
             unapplied => format!("OK (applied index {index}, {unapplied} unapplied log entries)"),
         },
         (Err(error), _) => error.to_string(),
-        (_, Err(error)) => error.to_string(),
+        (Ok(index), Err(_)) => {
+            format!("OK (a backup of entry {index}, which `swarm-db restore` accepts)")
+        }
     };
     let usable = stores.status.is_ok();
     StartupStatus { usable, text }

@@ -32,7 +32,7 @@ const BAD_RECORD: &str = "a record does not match its checksum";
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Verification {
     pub parts: Vec<PartSummary>,
-    /// The first `LISTED_FAULTS_MAX` faults, and all faults in [`Part::NodeFiles`].
+    /// The first `LISTED_FAULTS_MAX` faults, and all faults in node files and backup files.
     pub faults: Vec<Fault>,
     /// Total number of faults.
     pub fault_count: u64,
@@ -70,6 +70,8 @@ pub enum Part {
     NodeFiles,
     /// The snapshot files of a Docker Engine, which the caller checks.
     Snapshots,
+    /// The files of a backup, which the caller compares with the backup's manifest.
+    BackupFiles,
 }
 
 impl Part {
@@ -84,6 +86,7 @@ impl Part {
             Part::Rows => ("objects", "rows"),
             Part::IndexEntries => ("indexes", "entries"),
             Part::Snapshots => ("snapshots", "files"),
+            Part::BackupFiles => ("backup files", "files"),
             Part::NodeFiles => ("node files", "files"),
             Part::LocalRecords => ("local records", "records"),
         }
@@ -110,7 +113,7 @@ impl Verification {
         self.fault_count == 0
     }
 
-    /// Counts a fault and lists it, unless the list is full. `NodeFiles` faults are always listed.
+    /// Counts a fault and lists it, unless the list is full. The caller's faults are always listed.
     pub fn add_fault(
         &mut self,
         part: Part,
@@ -119,7 +122,9 @@ impl Verification {
         reason: impl ToString,
     ) {
         self.fault_count += 1;
-        if self.faults.len() < LISTED_FAULTS_MAX || matches!(part, Part::NodeFiles) {
+        if self.faults.len() < LISTED_FAULTS_MAX
+            || matches!(part, Part::NodeFiles | Part::BackupFiles)
+        {
             self.faults.push(Fault {
                 part,
                 file: file.display().to_string(),
@@ -155,7 +160,8 @@ pub(super) fn verify(
         None => verify_log(dir, stores, &mut report, on_progress)?,
     }
 
-    let active = recovery::active_database(dir)?;
+    // If `ACTIVE` is unreadable or names no directory, that is reported below as a failure to open.
+    let active = recovery::active_database(dir).unwrap_or_default();
     if let Some(path) = &active {
         let db = stores.db.as_ref().ok();
         let live = db.map(|db| db.table_files()).transpose()?;
@@ -172,9 +178,11 @@ pub(super) fn verify(
         }
     }
 
-    for path in recovery::unused_databases(dir) {
-        let note = "a database that is no longer in use; the next start removes it";
-        report.add_note(&path, note);
+    if stores.db.is_ok() {
+        for path in recovery::unused_databases(dir) {
+            let note = "a database that is no longer in use; the next start removes it";
+            report.add_note(&path, note);
+        }
     }
 
     // A start can be refused although every checksum matches, for example if the log lost its tail.

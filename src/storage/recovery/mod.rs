@@ -23,7 +23,7 @@ use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Db, DbError, DbOptions, meta};
 use super::dir::ballast;
-use super::dir::files::{children, total_file_bytes};
+use super::dir::files::{children, if_exists, total_file_bytes};
 use super::dir::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
 use super::log::scan::{self, Scan};
 use super::log::{
@@ -84,6 +84,11 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Returns whether the raft data is unusable, and has to be replaced or salvaged.
+    pub fn is_corruption(&self) -> bool {
+        self.kind() == FailureKind::Corruption
+    }
+
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
             OpenError::Files(error) | OpenError::Snapshot(SnapshotError::Dir(error)) => {
@@ -404,7 +409,14 @@ fn format_text() -> String {
 /// Rejects an unsupported format version.
 fn check_format(dir: &StateDir) -> Result<(), OpenError> {
     let path = dir.raft_format();
-    let text = fs::read(&path).map_err(|error| StateDirError::read(&path, error))?;
+    let text = if_exists(fs::read(&path)).map_err(|error| StateDirError::read(&path, error))?;
+    let Some(text) = text else {
+        return Err(validation_error(
+            dir,
+            ValidationError::Format("is missing".into()),
+        ));
+    };
+
     let text = String::from_utf8_lossy(&text);
     let version = text.trim_end().strip_prefix(FORMAT_PREFIX);
     let reason = match version.and_then(|number| number.parse::<u32>().ok()) {

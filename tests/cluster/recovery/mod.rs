@@ -4,6 +4,7 @@ pub mod backup;
 pub mod corruption;
 pub mod disk_full;
 pub mod doc_recipes;
+pub mod every_file;
 pub mod failpoints;
 pub mod fixture;
 pub mod forced;

@@ -9,9 +9,16 @@ use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::Summary;
 use crate::print::{self, Document, Format, List};
+use crate::{node_files, verdict};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
-use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, ObjectLine, Part, Report};
+use swarm_manager::identity::UnlockKey;
+use swarm_manager::manager::recovery::is_fenced;
+use swarm_manager::storage::dir::remedy::Remedy;
+use swarm_manager::storage::dir::state_dir::is_backup;
+use swarm_manager::storage::inspect::{
+    DbReport, Inspection, LogReport, ObjectLine, Part, Report, StartupStatus,
+};
 use swarm_manager::storage::records::table_name;
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
@@ -24,19 +31,20 @@ pub struct Args {
     limit: usize,
 }
 
-/// Prints the report. Succeeds if a manager can start from the directory.
+/// Prints the report. Succeeds if a manager can run on the directory, or the backup can be restored.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
     let mut inspection = args.read.open_with(&keys)?;
+    inspection.inspection.verify_database();
+
+    // Judge the original first. A repaired copy then takes its place, to list the objects.
+    let status = status(&inspection, &args.read.dir, &keys);
     let damage = inspection.inspection.read_past_damage();
     let mut report = inspection.report();
+    report.startup = status;
+
     if let Some(docker) = &inspection.docker {
         describe_docker_source(&mut report, &args.read.dir, &docker.summary);
-    } else if report.startup.usable
-        && let Err(error) = crate::node_files::check(&inspection, &keys)
-    {
-        report.startup.usable = false;
-        report.startup.text = error_chain(&error);
     }
     if inspection.unsealed.is_some() {
         report.state_dir = args.read.dir.display().to_string();
@@ -44,10 +52,12 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             db.path = args.read.dir.join("raft/db").display().to_string();
         }
     }
+
     inspection.warn_if_incomplete();
     for warning in damage.into_iter().chain(inspection.warnings()) {
         report.startup.text += &format!("; warning: {warning}");
     }
+
     let limit = match args.limit {
         0 => usize::MAX,
         limit => limit,
@@ -57,6 +67,55 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         format => print_document(out, format, &inspection, &report, limit),
     })?;
     Ok(Outcome::from_intact(report.startup.usable))
+}
+
+/// Predicts the outcome of starting or restoring the directory that was opened from `path`.
+fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupStatus {
+    let Report {
+        mut startup, log, ..
+    } = inspection.report();
+    if inspection.docker.is_some() {
+        return startup;
+    }
+
+    let unusable = |error: anyhow::Error| StartupStatus {
+        usable: false,
+        text: verdict::describe_refusal(&error).unwrap_or_else(|| error_chain(&error)),
+    };
+    if is_backup(path)
+        && let Err(error) = verdict::check_backup(inspection.dir().path())
+    {
+        return unusable(error.into());
+    }
+    if !startup.usable {
+        if inspection.is_corrupt() {
+            startup.text += &format!("; {}", verdict::remedy(path));
+        }
+        return startup;
+    }
+    if let Err(error) = node_files::check(inspection, keys) {
+        return unusable(error);
+    }
+
+    // Even with intact data, a manager may need the operator before it accepts writes.
+    if let Part::Read(LogReport {
+        member: Some(member),
+        ..
+    }) = log
+    {
+        if inspection.is_backup() {
+            startup.text = format!(
+                "restored, but not recovered yet; {}",
+                Remedy::StartRestored.advice(path)
+            );
+        } else if is_fenced(inspection.dir(), member.raft_id) {
+            startup.text = format!(
+                "intact, but fenced, because the cluster was recovered without it; {}",
+                Remedy::Rejoin(None).advice(path)
+            );
+        }
+    }
+    startup
 }
 
 /// Makes the report describe an Engine's directory instead of the temporary copy in our format.
@@ -86,6 +145,7 @@ fn print_text(
     fields.push(("Status", report.startup.text.clone()));
     match &report.log {
         Part::Read(log) => fields.extend(log_summary(log)),
+        Part::Absent => fields.push(("Log", "none (a backup needs no log)".into())),
         Part::Unreadable(reason) => fields.push(("Log", format!("unreadable: {reason}"))),
     }
     if let Some(epoch) = inspection.epoch() {
@@ -93,6 +153,7 @@ fn print_text(
     }
     match &report.database {
         Part::Read(db) => fields.extend(db_summary(db, &report.state_dir)),
+        Part::Absent => {}
         Part::Unreadable(reason) => fields.push(("Database", format!("unreadable: {reason}"))),
     }
     if let Some(docker) = &inspection.docker {

@@ -1,6 +1,7 @@
 //! `swarm-db verify`: verifies every checksum and authentication tag.
 
 use std::io::Write;
+use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
@@ -11,23 +12,25 @@ use super::index_report;
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::{Corruption, Summary};
 use crate::print::{self, Format};
+use crate::{node_files, verdict};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
-use swarm_manager::storage::OpenError;
-use swarm_manager::storage::dir::remedy::Remedy;
-use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Verification};
+use swarm_manager::identity::UnlockKey;
+use swarm_manager::storage::dir::state_dir::is_backup;
+use swarm_manager::storage::inspect::verify::{Part, PartSummary, Verification};
 
 const EXAMPLES: &str = "\
 Examples:
   swarm-db verify /var/lib/swarmd
   swarm-db verify /var/lib/swarmd --index --format json
 
-Reads every file in full and shows progress on a terminal.
+Reads every file in full and shows progress on a terminal. A backup passes only if
+`swarm-db restore` would accept it.
 Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
 
-/// The remedy if only log entries that the database already holds are corrupt.
-const ADVICE_NO_DATA_LOST: &str = "the corrupt log entries are already applied and no data is lost: start \
-     the manager as usual, and it drops them";
+/// The remedy if the raft log and the database make up for each other's corrupt records.
+const ADVICE_NO_DATA_LOST: &str =
+    "no data is lost: start the manager as usual, and it drops the corrupt records";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -52,49 +55,23 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
     let inspection = match args.read.open_with(&keys) {
         Ok(inspection) => inspection,
-        Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
-            eprintln!("Error: {}", error_chain(&error));
-            return Ok(Outcome::Corrupt);
-        }
-        Err(error) if args.read.format == Format::Table => return Err(error),
-        // For an Engine's directory, `open` itself finds corruption. Report it as JSON or YAML.
-        Err(error) => {
-            let corruption: Corruption = error.downcast()?;
-            let file = &corruption.file;
-            let mut verification = Verification::default();
-            let part = if file.extension() == Some("snap".as_ref()) {
-                Part::Snapshots
-            } else {
-                Part::LogFiles
-            };
-            verification.add_fault(part, file, corruption.offset, corruption.reason);
-            let output = Output {
-                clean: false,
-                verification: &verification,
-                index: None,
-            };
-            print::document(args.read.format, &output)?;
-            return Ok(Outcome::Corrupt);
-        }
+        Err(error) => return report_open_error(&args.read, error),
     };
-    let style = ProgressStyle::with_template("{msg:20} {bytes} of {total_bytes}")?;
-    let bar = ProgressBar::new(0).with_style(style);
-    let mut verification = match &inspection.docker {
+
+    let verification = match &inspection.docker {
         Some(docker) => docker_verification(&docker.summary),
-        None => inspection.verify(&mut |part, done_bytes, total_bytes| {
-            bar.set_message(part.name_and_unit().0);
-            bar.set_length(total_bytes);
-            bar.set_position(done_bytes);
-        })?,
+        None => verify_files(&inspection, &args.read.dir, &keys)?,
     };
-    bar.finish_and_clear();
-    if inspection.docker.is_none()
-        && let Err(error) = crate::node_files::check(&inspection, &keys)
+    // A corrupt table file can end the index check, which must not hide the faults found so far.
+    let index = match args
+        .index
+        .then(|| index_report::check(&inspection))
+        .transpose()
     {
-        verification.add_fault(Part::NodeFiles, &args.read.dir, None, error_chain(&error));
-    }
-    let check = || index_report::check(&inspection);
-    let index = args.index.then(check).transpose()?;
+        Err(_) if !verification.is_clean() => None,
+        index => index?,
+    };
+
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
     let is_clean = verification.is_clean() && index_is_clean;
     let output = Output {
@@ -103,13 +80,84 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         index: index.as_ref().map(index_report::json),
     };
     print::result(args.read.format, &output, |out| {
-        print_text(out, &verification, &inspection)?;
+        print_text(out, &verification, &inspection, &args.read.dir)?;
         match &index {
             Some(index) => write!(out, "\n{}", index_report::text(index)),
             None => Ok(()),
         }
     })?;
     Ok(Outcome::from_intact(is_clean))
+}
+
+/// Reports corruption that kept the directory from opening as JSON or YAML, if one of those was
+/// requested. Otherwise returns the error.
+fn report_open_error(args: &ReadArgs, error: anyhow::Error) -> anyhow::Result<Outcome> {
+    if args.format == Format::Table {
+        return Err(error);
+    }
+
+    let mut verification = Verification::default();
+    if let Some(refusal) = verdict::describe_refusal(&error) {
+        let part = if is_backup(&args.dir) {
+            Part::BackupFiles
+        } else {
+            Part::Database
+        };
+        verification.add_fault(part, &args.dir, None, refusal);
+    } else {
+        let corruption: Corruption = error.downcast()?;
+        let file = &corruption.file;
+        let part = if file.extension() == Some("snap".as_ref()) {
+            Part::Snapshots
+        } else {
+            Part::LogFiles
+        };
+        verification.add_fault(part, file, corruption.offset, corruption.reason);
+    }
+
+    let output = Output {
+        clean: false,
+        verification: &verification,
+        index: None,
+    };
+    print::document(args.format, &output)?;
+    Ok(Outcome::Corrupt)
+}
+
+/// Verifies the state directory or backup that was opened from `path`.
+fn verify_files(
+    inspection: &Directory,
+    path: &Path,
+    keys: &[UnlockKey],
+) -> anyhow::Result<Verification> {
+    let style = ProgressStyle::with_template("{msg:20} {bytes} of {total_bytes}")?;
+    let bar = ProgressBar::new(0).with_style(style);
+    let mut verification = inspection.verify(&mut |part, done_bytes, total_bytes| {
+        bar.set_message(part.name_and_unit().0);
+        bar.set_length(total_bytes);
+        bar.set_position(done_bytes);
+    })?;
+    bar.finish_and_clear();
+
+    if is_backup(path) {
+        match verdict::check_backup(inspection.dir().path()) {
+            Ok(backup) => verification.parts.push(PartSummary {
+                part: Part::BackupFiles,
+                verified: backup.manifest.files.len() as u64,
+                bytes: backup.header.bytes,
+            }),
+            Err(error) => {
+                // Skip the node files, whose remedies would change the backup.
+                verification.add_fault(Part::BackupFiles, path, None, error);
+                return Ok(verification);
+            }
+        }
+    }
+
+    if let Err(error) = node_files::check(inspection, keys) {
+        verification.add_fault(Part::NodeFiles, path, None, error_chain(&error));
+    }
+    Ok(verification)
 }
 
 /// Returns the report for an Engine's directory. `Directory::open` has already verified its data.
@@ -135,6 +183,7 @@ fn print_text(
     out: &mut impl Write,
     report: &Verification,
     inspection: &Directory,
+    path: &Path,
 ) -> std::io::Result<()> {
     let rows = report.parts.iter().map(|part| {
         let (name, unit) = part.part.name_and_unit();
@@ -148,6 +197,7 @@ fn print_text(
     });
     let columns = ["PART", "VERIFIED", "BYTES", "FAULTS"];
     write!(out, "{}", table(&columns, rows))?;
+
     for note in &report.notes {
         writeln!(out, "note: {note}")?;
     }
@@ -157,26 +207,36 @@ fn print_text(
             None => writeln!(out, "{}: {}", fault.file, fault.reason)?,
         }
     }
-    let dir = inspection.dir().path();
-    let (rejoin, salvage) = (
-        Remedy::Rejoin(None).advice(dir),
-        Remedy::Salvage.advice(dir),
-    );
-    let advice = format!("{rejoin}; or, {salvage}");
-    let listed = report.faults.len() as u64;
-    let is_in_log = |fault: &Fault| matches!(fault.part, Part::LogFiles | Part::LogEntries);
-    match (report.fault_count, report.fault_count - listed) {
-        (0, _) => writeln!(out, "no corruption found")?,
-        (1, 0) if report.faults[0].part == Part::NodeFiles => {
-            writeln!(out, "1 fault; the raft data is intact")?
-        }
-        (faults, 0)
-            if report.faults.iter().all(is_in_log) && inspection.report().startup.usable =>
-        {
-            writeln!(out, "{faults} faults; {ADVICE_NO_DATA_LOST}")?
-        }
-        (faults, 0) => writeln!(out, "{faults} faults; {advice}")?,
-        (faults, more) => writeln!(out, "{faults} faults, {more} of them not listed; {advice}")?,
+
+    let unlisted = report.fault_count - report.faults.len() as u64;
+    let faults = match (report.fault_count, unlisted) {
+        (0, _) => return writeln!(out, "no corruption found"),
+        (1, _) => "1 fault".to_owned(),
+        (count, 0) => format!("{count} faults"),
+        (count, _) => format!("{count} faults, {unlisted} of them not listed"),
+    };
+
+    let are_all_in = |parts: &[Part]| {
+        unlisted == 0
+            && report
+                .faults
+                .iter()
+                .all(|fault| parts.contains(&fault.part))
+    };
+    let repaired_by_a_start = [
+        Part::LogFiles,
+        Part::LogEntries,
+        Part::WriteAheadLogs,
+        Part::Manifest,
+    ];
+    if are_all_in(&[Part::NodeFiles]) {
+        writeln!(out, "{faults}; the raft data is intact")
+    } else if are_all_in(&repaired_by_a_start)
+        && !is_backup(path)
+        && inspection.report().startup.usable
+    {
+        writeln!(out, "{faults}; {ADVICE_NO_DATA_LOST}")
+    } else {
+        writeln!(out, "{faults}; {}", verdict::remedy(path))
     }
-    Ok(())
 }
