@@ -52,14 +52,13 @@ fn inspect_reports_state_without_modifying_it() {
     // "abc" and "dead" are raft IDs in hexadecimal.
     for expected in [
         "Status OK (applied index 6, 1 unapplied log entries)",
-        "Raft member abc of node node1, 127.0.0.1:2377",
-        "Member since 2023-11-14T22:13:20Z",
+        "Raft member abc at 127.0.0.1:2377, since 2023-11-14T22:13:20Z",
         "Cluster cluster1",
         "Term 1, vote for abc",
         "Applied 6 (term 1)",
         "Removed members dead",
         "abc node1 127.0.0.1:2377 voter",
-        "service 5",
+        "Tables service 5",
     ] {
         assert!(
             lines.iter().any(|line| line == expected),
@@ -70,14 +69,6 @@ fn inspect_reports_state_without_modifying_it() {
         lines
             .iter()
             .any(|line| line.starts_with("Log entries 1 to 7, 2 files")),
-        "{text}"
-    );
-    let after_counts = lines
-        .iter()
-        .skip_while(|line| *line != "TABLE OBJECTS")
-        .nth(2);
-    assert!(
-        after_counts.is_some_and(|line| line.starts_with("Empty: ") && line.ends_with(" more")),
         "{text}"
     );
     for index in 2..=6 {

@@ -18,8 +18,9 @@ use swarm_manager::api::raftpb::{ConfChange, ConfChangeType};
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{
-    Annotations, Extension, InternalRaftRequest, RaftMember, ReplicatedService, Resource, Secret,
-    SecretSpec, Snapshot, StoreAction, StoreActionKind, Task,
+    Annotations, ContainerSpec, Extension, InternalRaftRequest, Meta, Node, RaftMember,
+    ReplicatedService, Resource, Secret, SecretSpec, Snapshot, StoreAction, StoreActionKind, Task,
+    TaskState, task_spec,
 };
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
@@ -134,21 +135,20 @@ fn log_describes_each_entry() {
 
     let text = stdout(&swarm_db(&["log", dir]));
     let lines = single_spaced_lines(&text);
-    // A header and seven entries. The columns are index, term, kind, bytes, committed and changes.
+    // A header and seven entries. The columns are index, term, kind, bytes, committed, time and
+    // changes.
     assert_eq!(lines.len(), 8, "{text}");
-    let fifth_change = format!("create service {}", service(5).id);
+    let fifth_change = format!("create service {}", service_name(5));
     assert!(
         lines[5].starts_with("5 1 request") && lines[5].contains("applied"),
         "{text}"
     );
     assert!(lines[5].ends_with(&fifth_change), "{text}");
-    assert_eq!(lines[6], "6 1 empty 0 yes");
+    assert_eq!(lines[6], "6 1 empty 0 yes -");
     assert!(
-        lines[7].ends_with("unknown add member bee node2 10.0.0.2:2377"),
+        lines[7].ends_with("unknown - add member bee node2 10.0.0.2:2377"),
         "{text}"
     );
-    // Service names contain "needle". Without `--objects`, no object contents are printed.
-    assert!(!text.contains("needle"), "{text}");
 
     let report = json(&["log", dir, "--from", "4", "--to", "7", "--limit", "3"]);
     let entries: Vec<_> = report
@@ -461,6 +461,91 @@ fn diff_lists_changed_objects() {
 }
 
 #[test]
+fn output_names_hosts_images_errors_and_times() {
+    const WRITTEN: &str = "2027-01-15T08:00:00Z";
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let [old, new, backups] = ["old", "new", "backups"].map(|name| temp.path().join(name));
+    let ring = create_manager_with_secret(&old, None);
+    copy(&old, &new);
+
+    let mut web = service(3);
+    web.meta
+        .get_or_insert_with(Meta::default)
+        .updated_at
+        .get_or_insert_default()
+        .seconds = 1_800_000_000;
+    let spec = web.spec.get_or_insert_default();
+    spec.mode = Some(Mode::Replicated(ReplicatedService { replicas: 2 }));
+    let container = ContainerSpec {
+        image: "nginx:1.27@sha256:0123".into(),
+        ..Default::default()
+    };
+    spec.task.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(container));
+    let mut actions = vec![action(
+        StoreActionKind::StoreActionUpdate,
+        Target::Service(web),
+    )];
+
+    // Each node has a pending task. Two of the nodes have the same hostname.
+    for (id, hostname) in [("node1", "alpha"), ("node2", "beta"), ("node3", "beta")] {
+        let mut node = Node {
+            id: id.into(),
+            ..Default::default()
+        };
+        node.description.get_or_insert_default().hostname = hostname.into();
+        let mut task = Task {
+            id: format!("taskof{id}"),
+            node_id: id.into(),
+            ..Default::default()
+        };
+        let status = task.status.get_or_insert_default();
+        status.set_state(TaskState::Pending);
+        status.err = "insufficient resources".into();
+        for target in [Target::Node(node), Target::Task(task)] {
+            actions.push(action(StoreActionKind::StoreActionCreate, target));
+        }
+    }
+    append_request(
+        &new,
+        &ring,
+        InternalRaftRequest {
+            id: 2,
+            action: actions,
+        },
+    );
+
+    let text = |arguments: &[&str]| single_spaced_lines(&stdout(&swarm_db(arguments))).join("\n");
+    let dir = path_text(&new);
+    let opening = "Cluster cluster1\nHost alpha, node node1\n";
+    let report = text(&["inspect", dir]);
+    assert!(
+        report.starts_with(&format!("{opening}Last write {WRITTEN}\nStatus OK")),
+        "{report}"
+    );
+    assert_contains(&report, "abc alpha 127.0.0.1:2377 voter");
+    assert_contains(&report, "replicated 2, nginx:1.27 ");
+    assert_contains(&report, "on alpha: insufficient resources");
+    assert_contains(&text(&["ls", dir, "task"]), "on beta (node3):");
+    assert_contains(
+        &text(&["log", dir]),
+        &format!("{WRITTEN} update service needle-service-3, create node alpha"),
+    );
+    assert_contains(
+        &text(&["diff", path_text(&old), dir]),
+        "spec.replicated, spec.task, meta.updatedAt",
+    );
+
+    let backup = text(&["backup", dir, path_text(&backups)]);
+    let report = text(&["inspect", &backup]);
+    assert!(
+        report.starts_with(&format!("{opening}Backed up 20")),
+        "{report}"
+    );
+    assert_contains(&report, "Status OK (a backup");
+    assert!(!report.contains("unreadable"), "{report}");
+}
+
+#[test]
 fn directories_with_different_unlock_keys_are_compared() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
@@ -567,7 +652,7 @@ fn undecodable_records_are_shown_under_their_tables_and_reported() {
     let (a, b) = (path_text(&first), path_text(&second));
     let text = |arguments: &[&str]| single_spaced_lines(&stdout(&swarm_db(arguments))).join("\n");
     assert_contains(&text(&["ls", b, "drain"]), "drain-1 cannot be decoded");
-    assert_contains(&text(&["inspect", b]), "\nresource 1\n");
+    assert_contains(&text(&["inspect", b]), " resource 1");
     let diff = text(&["diff", a, b]);
     assert_contains(&diff, "added drain - drain-1");
     assert_contains(&diff, "\ndrain 0 1 0 0 0");

@@ -192,6 +192,34 @@ fn each_corrupt_file_is_reported() {
 }
 
 #[test]
+fn inspect_refuses_a_bad_bit_in_a_table_file_of_any_family() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let dir = StateDir::open(temp.path()).expect("open state dir");
+    let ring = create_node_key(&dir, None);
+    let mut member = Member::open(dir, &ring);
+    for _ in 0..3 {
+        member.create_service();
+    }
+    member.stores.db.flush().expect("flush db");
+    let tables = member.stores.db.table_files().expect("list table files");
+    drop(member);
+    assert!(tables.iter().any(|table| table.family == ColumnFamily::Idx));
+
+    for table in tables {
+        let intact = fs::read(&table.path).expect("read file");
+        let mut corrupt = intact.clone();
+        corrupt[10] ^= 1;
+        fs::write(&table.path, corrupt).expect("write file");
+
+        let output = swarm_db(&["inspect", path_text(temp.path())]);
+        assert_eq!(output.status.code(), Some(EXIT_CORRUPT), "{table:?}");
+        assert_contains(&stdout(&output), path_text(&table.path));
+        assert_contains(&stdout(&output), "swarm-db salvage");
+        fs::write(&table.path, intact).expect("write file");
+    }
+}
+
+#[test]
 fn row_stored_under_another_key_is_reported() {
     let temp = tempfile::tempdir().expect("create temp dir");
     let ring = {

@@ -9,9 +9,11 @@ mod commands;
 mod crash;
 mod directory;
 mod docker;
+mod hostnames;
 #[path = "../swarmd/jemalloc.rs"]
 mod jemalloc;
 mod node_files;
+mod origin;
 mod print;
 mod records;
 mod redact;

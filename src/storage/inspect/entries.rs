@@ -1,7 +1,7 @@
 //! Listing of raft log entries.
 //!
 //! Entries are read in bounded batches. An unreadable entry is reported in place and does not stop
-//! the listing. Serialized output includes an object's table and ID but never its content.
+//! the listing. Serialized output includes an object's table, ID and name, but not its content.
 
 use std::ops::RangeInclusive;
 
@@ -10,6 +10,7 @@ use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
 
 use crate::api::raftpb;
+use crate::api::time::rfc3339_secs;
 use crate::api::types::RaftMember;
 use crate::storage::log::{LogError, Overlay, RaftLog};
 use crate::storage::records::encoding::table_name_of_row;
@@ -23,6 +24,10 @@ pub struct EntryLine {
     /// 0 if the entry cannot be read.
     pub term: u64,
     pub kind: EntryKind,
+    /// The newest timestamp of the objects that the entry writes, in RFC 3339. An entry has no time
+    /// of its own, so this is `None` for an entry that only removes objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<String>,
     /// Size of the decrypted data.
     pub bytes: usize,
     /// True if known to be committed. The commit index is persisted lazily, so false means unknown.
@@ -66,6 +71,8 @@ pub struct ActionLine {
     /// Empty if the action has no object of a known kind.
     pub table: &'static str,
     pub id: String,
+    /// Empty if the object has no name.
+    pub name: String,
     /// The encoded size of the object.
     pub bytes: usize,
     /// The unredacted object.
@@ -102,6 +109,7 @@ fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: 
         index,
         term: 0,
         kind: EntryKind::Unknown,
+        time: None,
         bytes: 0,
         committed: index <= commit,
         applied: index <= applied,
@@ -125,7 +133,10 @@ fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: 
         EntryType::EntryNormal => {
             line.kind = EntryKind::Request;
             match proposal::decode(entry.data) {
-                Ok(request) => line.actions = request.actions.iter().map(action_line).collect(),
+                Ok(request) => {
+                    line.actions = request.actions.iter().map(action_line).collect();
+                    line.time = write_time(&request.actions, &line.actions);
+                }
                 Err(error) => line.unreadable = Some(format!("invalid store request: {error}")),
             }
         }
@@ -139,6 +150,17 @@ fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: 
         EntryType::EntryConfChangeV2 => {}
     }
     line
+}
+
+/// Returns the time of a transaction. A removed object still has the time of its last update.
+fn write_time(actions: &[RawAction], lines: &[ActionLine]) -> Option<String> {
+    actions
+        .iter()
+        .zip(lines)
+        .filter(|(raw, _)| raw.action != Some(Action::Remove))
+        .filter_map(|(_, line)| Some(line.object.as_ref()?.meta()?.updated_at?.seconds))
+        .max()
+        .map(rfc3339_secs)
 }
 
 fn action_line(action: &RawAction) -> ActionLine {
@@ -155,6 +177,11 @@ fn action_line(action: &RawAction) -> ActionLine {
             table_name_of_row(*table, || object.clone())
         }),
         id: object.as_ref().map_or("", AnyObject::id).to_owned(),
+        name: object
+            .as_ref()
+            .and_then(AnyObject::name)
+            .unwrap_or_default()
+            .into_owned(),
         bytes: target.map_or(0, |(_, payload)| payload.len()),
         object,
     }

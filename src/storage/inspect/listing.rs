@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::api::time::rfc3339_secs;
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{NodeRole, TaskState, Volume};
+use crate::api::types::{NodeRole, Service, Task, TaskState, Volume};
 use crate::storage::AnyObject;
 
 /// An object in a listing.
@@ -44,22 +44,8 @@ fn detail(object: &AnyObject) -> String {
             let address = status.map_or("", |status| status.addr.as_str());
             format!("{role} {state} {address}").trim_end().to_owned()
         }
-        AnyObject::Task(task) => {
-            let name =
-                |state| TaskState::try_from(state).map_or("unknown", |state| state.as_str_name());
-            let (observed, desired) = (name(task.status().state), name(task.desired_state));
-            match task.node_id.as_str() {
-                "" => format!("{observed}, desired {desired}"),
-                node_id => format!("{observed}, desired {desired} on {node_id}"),
-            }
-        }
-        AnyObject::Service(service) => match &service.spec().mode {
-            Some(Mode::Replicated(replicated)) => format!("replicated {}", replicated.replicas),
-            Some(Mode::Global(_)) => "global".into(),
-            Some(Mode::ReplicatedJob(job)) => format!("replicated job {}", job.total_completions),
-            Some(Mode::GlobalJob(_)) => "global job".into(),
-            None => String::new(),
-        },
+        AnyObject::Task(task) => task_detail(task),
+        AnyObject::Service(service) => service_detail(service),
         AnyObject::Secret(secret) => format!("{} bytes", secret.spec().data.len()),
         AnyObject::Config(config) => format!("{} bytes", config.spec().data.len()),
         AnyObject::Resource(resource) => resource.kind.clone(),
@@ -77,6 +63,44 @@ fn detail(object: &AnyObject) -> String {
     }
 }
 
+fn task_detail(task: &Task) -> String {
+    let name = |state| TaskState::try_from(state).map_or("unknown", |state| state.as_str_name());
+    let status = task.status();
+    let mut detail = format!(
+        "{}, desired {}",
+        name(status.state),
+        name(task.desired_state)
+    );
+    if !task.node_id.is_empty() {
+        detail += &format!(" on {}", task.node_id);
+    }
+
+    // Until a task is assigned, its error comes from the manager. A later error comes from a node,
+    // and may quote a command line with a secret.
+    if status.state <= TaskState::Pending as i32 && !status.err.is_empty() {
+        detail += &format!(": {}", status.err);
+    }
+    detail
+}
+
+fn service_detail(service: &Service) -> String {
+    let mode = match &service.spec().mode {
+        Some(Mode::Replicated(replicated)) => format!("replicated {}", replicated.replicas),
+        Some(Mode::Global(_)) => "global".into(),
+        Some(Mode::ReplicatedJob(job)) => format!("replicated job {}", job.total_completions),
+        Some(Mode::GlobalJob(_)) => "global job".into(),
+        None => String::new(),
+    };
+
+    // Like `docker service ls`, leave out the digest.
+    let image = service.spec().task().container().image.as_str();
+    let image = image.split_once('@').map_or(image, |(name, _)| name);
+    if image.is_empty() {
+        return mode;
+    }
+    format!("{mode}, {image}")
+}
+
 fn volume_state(volume: &Volume) -> String {
     match volume.publish_status.as_slice() {
         [] if volume.pending_delete => "to be deleted".into(),
@@ -92,7 +116,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::api::types::{Node, NodeStatus, Secret, SecretSpec, Task, TaskStatus};
+    use crate::api::types::{Node, NodeStatus, Secret, SecretSpec, TaskStatus};
 
     fn any_object<T: crate::storage::StoreObject>(object: T) -> AnyObject {
         T::into_any(Arc::new(object))

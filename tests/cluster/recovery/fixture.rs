@@ -183,8 +183,8 @@ fn assert_serves_rollouts(node: &mut Swarmd) {
         "pending",
     );
     assert_contains(&offline(node, "ls state resource"), "swarmmanager.drain");
-    for command in ["inspect state", "stats state"] {
-        let report = offline(node, command);
+    for command in ["inspect state --limit 0", "stats state"] {
+        let report = offline(node, command).to_lowercase();
         assert_contains(&report, "\ndrain ");
         assert!(
             !report.contains("\nresource") && !report.contains("\nextension"),

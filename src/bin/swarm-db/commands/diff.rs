@@ -230,6 +230,14 @@ fn changed_fields(
         shown.each_ref(),
         &mut differences,
     );
+
+    // A table row names only the first few fields. Begin with the spec, which a client has changed,
+    // and end with `meta`, which changes at every write.
+    differences.sort_by_key(|field| match field.path.split('.').next() {
+        Some("spec") => 0,
+        Some("meta") => 2,
+        _ => 1,
+    });
     Ok(differences)
 }
 

@@ -8,10 +8,12 @@ use super::objects::Kind;
 use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::Summary;
+use crate::hostnames::Hostnames;
+use crate::origin::Origin;
 use crate::print::{self, Document, Format, List};
 use crate::{node_files, verdict};
 use swarm_manager::cells;
-use swarm_manager::cli::output::{error_chain, table};
+use swarm_manager::cli::output::{error_chain, sanitize, table};
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::manager::recovery::is_fenced;
 use swarm_manager::storage::dir::remedy::Remedy;
@@ -22,11 +24,14 @@ use swarm_manager::storage::inspect::{
 use swarm_manager::storage::records::table_name;
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
+/// The number of table sizes on one line of the summary.
+const COUNTS_PER_LINE: usize = 6;
+
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
     read: ReadArgs,
-    /// Objects listed per table; 0 lists all
+    /// Objects listed per table; 0 lists all, and records such as the history too
     #[arg(long, default_value_t = 100)]
     limit: usize,
 }
@@ -58,13 +63,14 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         report.startup.text += &format!("; warning: {warning}");
     }
 
-    let limit = match args.limit {
-        0 => usize::MAX,
-        limit => limit,
-    };
+    let hostnames = Hostnames::read(&inspection);
+    let origin = Origin::read(&inspection, &report, &hostnames);
     print::to_stdout(|out| match args.read.format {
-        Format::Table => print_text(out, &inspection, &report, limit),
-        format => print_document(out, format, &inspection, &report, limit),
+        Format::Table => {
+            print_summary(out, &inspection, &origin, &report)?;
+            print_tables(out, &inspection, &report, &hostnames, args.limit)
+        }
+        format => print_document(out, format, &inspection, &origin, &report, args.limit),
     })?;
     Ok(Outcome::from_intact(report.startup.usable))
 }
@@ -135,14 +141,16 @@ fn describe_docker_source(report: &mut Report, dir: &Path, summary: &Summary) {
     }
 }
 
-fn print_text(
+fn print_summary(
     out: &mut impl Write,
     inspection: &Directory,
+    origin: &Origin,
     report: &Report,
-    limit: usize,
-) -> anyhow::Result<()> {
-    let mut fields = vec![("State directory", report.state_dir.clone())];
+) -> io::Result<()> {
+    let mut fields = origin.fields();
     fields.push(("Status", report.startup.text.clone()));
+    fields.push(("Directory", report.state_dir.clone()));
+
     match &report.log {
         Part::Read(log) => fields.extend(log_summary(log)),
         Part::Absent => fields.push(("Log", "none (a backup needs no log)".into())),
@@ -156,74 +164,100 @@ fn print_text(
         Part::Absent => {}
         Part::Unreadable(reason) => fields.push(("Database", format!("unreadable: {reason}"))),
     }
+
     if let Some(docker) = &inspection.docker {
-        fields.retain(|(name, _)| !matches!(*name, "Epoch" | "Database" | "Member since"));
-        fields.insert(1, ("Format", "Docker Engine".into()));
+        fields.retain(|(name, _)| !matches!(*name, "Epoch" | "Database"));
+        fields.push(("Format", "Docker Engine".into()));
         for field in &docker.summary.unknown_fields {
             fields.push(("Unknown field", field.clone()));
         }
     }
+
     for (name, value) in fields {
-        writeln!(out, "{name:<16} {value}")?;
-    }
-    let Part::Read(db) = &report.database else {
-        return Ok(());
-    };
-    if !db.members.is_empty() {
-        let rows = db.members.iter().map(|member| {
-            cells![
-                format_raft_id(member.raft_id),
-                member.node_id,
-                member.address,
-                if member.voter { "voter" } else { "learner" }
-            ]
-        });
-        let columns = ["RAFT ID", "NODE ID", "ADDRESS", "ROLE"];
-        write!(out, "\nMembers\n{}", table(&columns, rows))?;
-    }
-    let count_rows = |kind| count_objects(inspection, kind).map_err(|error| error.to_string());
-    let mut counts = Vec::from_iter(Kind::all().map(|kind| (kind, count_rows(kind))));
-    let is_raw = |kind| matches!(kind, Kind::Objects(table) if table.encodes_records());
-    counts.retain(|(kind, count)| *count != Ok(0) || !is_raw(*kind));
-    let (empty, counts): (Vec<_>, Vec<_>) =
-        counts.into_iter().partition(|(_, count)| *count == Ok(0));
-    let rows = counts.iter().map(|(kind, count)| {
-        let count = count.as_ref().map_or_else(String::clone, u64::to_string);
-        vec![kind.name().to_owned(), count]
-    });
-    write!(out, "\n{}", table(&["TABLE", "OBJECTS"], rows))?;
-    if !empty.is_empty() {
-        let names = Vec::from_iter(empty.iter().map(|(kind, _)| kind.name()));
-        writeln!(out, "{}", describe_empty_tables(&names))?;
-    }
-    for (kind, count) in counts {
-        print_objects(out, inspection, kind, count.unwrap_or(0), limit)?;
+        print_field(out, name, &value)?;
     }
     Ok(())
 }
 
-/// Returns one line about the tables without objects. It names only the first few, to stay short.
-fn describe_empty_tables(names: &[&str]) -> String {
-    const NAMES_MAX: usize = 5;
-    let (shown, others) = names.split_at(names.len().min(NAMES_MAX));
-    let mut line = format!("Empty: {}", shown.join(", "));
-    if !others.is_empty() {
-        line += &format!(" and {} more", others.len());
+fn print_field(out: &mut impl Write, name: &str, value: &str) -> io::Result<()> {
+    writeln!(out, "{name:<16} {}", sanitize(value))
+}
+
+/// Prints the number of rows in each table, the raft members and the objects.
+fn print_tables(
+    out: &mut impl Write,
+    inspection: &Inspection,
+    report: &Report,
+    hostnames: &Hostnames,
+    limit: usize,
+) -> anyhow::Result<()> {
+    let Part::Read(db) = &report.database else {
+        return Ok(());
+    };
+
+    // A count is `None` if the scan has failed. The listing of that table then gives the error.
+    let counts: Vec<(Kind, Option<u64>)> = Kind::all()
+        .map(|kind| (kind, count_objects(inspection, kind).ok()))
+        .filter(|(_, count)| *count != Some(0))
+        .collect();
+    let texts: Vec<String> = counts
+        .iter()
+        .map(|(kind, count)| match count {
+            Some(count) => format!("{} {count}", kind.name()),
+            None => format!("{} unreadable", kind.name()),
+        })
+        .collect();
+    for (number, line) in texts.chunks(COUNTS_PER_LINE).enumerate() {
+        let name = if number == 0 { "Tables" } else { "" };
+        print_field(out, name, &line.join(", "))?;
     }
-    line
+
+    if !db.members.is_empty() {
+        let rows = db.members.iter().map(|member| {
+            cells![
+                format_raft_id(member.raft_id),
+                hostnames.replace_ids(&member.node_id),
+                member.address,
+                if member.voter { "voter" } else { "learner" }
+            ]
+        });
+        write!(
+            out,
+            "\n{}",
+            table(&["RAFT MEMBER", "NODE", "ADDRESS", "ROLE"], rows)
+        )?;
+    }
+
+    // To fit a small cluster on one screen, leave out the records, and the cluster object, which
+    // the summary has named.
+    for (kind, count) in counts {
+        let is_essential = matches!(kind, Kind::Objects(table) if table != Table::Cluster);
+        if is_essential || limit == 0 || count.is_none() {
+            print_objects(out, inspection, hostnames, kind, count.unwrap_or(0), limit)?;
+        }
+    }
+    Ok(())
 }
 
 fn print_objects(
     out: &mut impl Write,
     inspection: &Inspection,
+    hostnames: &Hostnames,
     kind: Kind,
     count: u64,
     limit: usize,
 ) -> anyhow::Result<()> {
-    writeln!(out, "\n{}", kind.name())?;
-    let mut list = List::new(out, Format::Table, kind.columns())?;
+    // The first column's heading names the table.
+    let heading = kind.name().to_uppercase();
+    let mut columns: Vec<&str> = kind.columns().to_vec();
+    columns[0] = &heading;
+
+    writeln!(out)?;
+    let mut list = List::new(out, Format::Table, &columns)?;
     let listing = list_objects(inspection, kind, limit, |line| {
-        list.add(&abbreviate(kind, line), |line| kind.cells(line))
+        list.add(&abbreviate(kind, line, hostnames), |line| {
+            kind.cells(line, hostnames)
+        })
     })?;
     list.end()?;
 
@@ -244,12 +278,13 @@ fn print_objects(
 }
 
 /// Leaves out the parts of a name that other columns show, such as the ID in the name of a task.
-fn abbreviate(kind: Kind, line: &ObjectLine) -> ObjectLine {
+fn abbreviate(kind: Kind, line: &ObjectLine, hostnames: &Hostnames) -> ObjectLine {
     let mut line = line.clone();
     if kind == Kind::Objects(Table::Task)
         && let Some(name) = line.name.strip_suffix(&format!(".{}", line.id))
     {
-        line.name = name.to_owned();
+        // The name of a global service's task has a node ID in place of the slot.
+        line.name = hostnames.replace_ids(name);
     }
     line
 }
@@ -300,7 +335,7 @@ struct Listing {
 /// Maximum number of read errors listed per table.
 const LISTED_ERRORS_MAX: usize = 100;
 
-/// Calls `print` with the readable ones among the first `limit` objects of a kind.
+/// Calls `print` with each readable object among the first `limit` of a kind. 0 means no limit.
 fn list_objects(
     inspection: &Inspection,
     kind: Kind,
@@ -322,7 +357,7 @@ fn list_objects(
                 listing.errors.truncate(LISTED_ERRORS_MAX);
             }
         }
-        continue_if(print_result.is_ok() && listing.visited < limit)
+        continue_if(print_result.is_ok() && (limit == 0 || listing.visited < limit))
     });
 
     listing.scan_error = scan_result.err();
@@ -332,25 +367,34 @@ fn list_objects(
 fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
     let mut fields = Vec::new();
     if let Some(member) = &log.member {
-        let raft_id = format_raft_id(member.raft_id);
-        let text = format!("{raft_id} of node {}, {}", member.node_id, member.address);
+        let mut text = format!("{} at {}", format_raft_id(member.raft_id), member.address);
+        if !member.created.is_empty() {
+            text += &format!(", since {}", member.created);
+        }
         fields.push(("Raft member", text));
-        fields.push(("Member since", member.created.clone()));
-        fields.push(("Cluster", member.cluster_id.clone()));
     }
+
     let vote = match log.vote {
         0 => "no vote".into(),
         id => format!("vote for {}", format_raft_id(id)),
     };
     fields.push(("Term", format!("{}, {vote}", log.term)));
-    fields.push(("Committed", format!("at least {}", log.commit)));
+
     let range = if log.last < log.first {
         format!("empty (last index {})", log.last)
     } else {
         format!("entries {} to {}", log.first, log.last)
     };
-    let (files, bytes) = (log.files, log.bytes);
-    fields.push(("Log", format!("{range}, {files} files, {bytes} bytes")));
+    let LogReport {
+        files,
+        bytes,
+        commit,
+        ..
+    } = log;
+    fields.push((
+        "Log",
+        format!("{range}, {files} files, {bytes} bytes, committed at least {commit}"),
+    ));
     fields
 }
 
@@ -380,10 +424,12 @@ fn print_document(
     out: &mut impl Write,
     format: Format,
     inspection: &Inspection,
+    origin: &Origin,
     report: &Report,
     limit: usize,
 ) -> anyhow::Result<()> {
     let mut document = Document::map(out, format)?;
+    document.field("origin", origin)?;
     document.field("summary", report)?;
 
     document.begin_map("tables")?;

@@ -7,11 +7,20 @@ use serde_json::Value;
 use super::Outcome;
 use crate::directory::ReadArgs;
 use crate::print::{self, List};
+use crate::records;
 use crate::redact::object_json;
 use swarm_manager::cells;
 use swarm_manager::storage::inspect::{EntryLine, MemberChange};
 
-const COLUMNS: [&str; 6] = ["INDEX", "TERM", "KIND", "BYTES", "COMMITTED", "CHANGES"];
+const COLUMNS: [&str; 7] = [
+    "INDEX",
+    "TERM",
+    "KIND",
+    "BYTES",
+    "COMMITTED",
+    "TIME",
+    "CHANGES",
+];
 /// Maximum number of changes listed per table row.
 const LISTED_CHANGES_MAX: usize = 3;
 
@@ -117,6 +126,7 @@ fn cells(line: &EntryLine) -> Vec<String> {
         line.kind.name(),
         line.bytes,
         committed,
+        line.time.as_deref().unwrap_or("-"),
         summarize(line)
     ]
 }
@@ -128,10 +138,13 @@ fn summarize(line: &EntryLine) -> String {
     if let Some(change) = &line.change {
         return member_change_text(change);
     }
-    let changes = line
-        .actions
-        .iter()
-        .map(|action| format!("{} {} {}", action.action, action.table, action.id));
+    let changes = line.actions.iter().map(|action| {
+        let name = match action.object.as_ref().map(records::summarize) {
+            Some(summary) if !summary.name.is_empty() => summary.name,
+            _ => action.id.clone(),
+        };
+        format!("{} {} {name}", action.action, action.table)
+    });
     print::join_first(LISTED_CHANGES_MAX, changes)
 }
 

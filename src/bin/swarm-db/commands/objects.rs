@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 
 use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
+use crate::hostnames::Hostnames;
 use crate::print::{self, List};
 use crate::records::{RAW_TABLE, pair_line, summarize};
 use crate::redact::{object_json, raw_json};
@@ -78,8 +79,18 @@ impl Kind {
         &COLUMNS[self.first_column()..]
     }
 
-    pub fn cells(self, line: &ObjectLine) -> Vec<String> {
-        let mut cells = cells![line.id, line.name, line.detail, line.version, line.updated];
+    pub fn cells(self, line: &ObjectLine, hostnames: &Hostnames) -> Vec<String> {
+        let detail = match (self, hostnames.find_in(&line.name)) {
+            // Both nodes of a pair have the same hostname.
+            (Kind::Pairs, _) => line.detail.clone(),
+            // The record of a node, such as a drain, keeps the node ID in its name, as `get` needs it.
+            (Kind::Records(_), Some(host)) => {
+                format!("{host}: {}", hostnames.replace_ids(&line.detail))
+            }
+            _ => hostnames.replace_ids(&line.detail),
+        };
+
+        let mut cells = cells![line.id, line.name, detail, line.version, line.updated];
         cells.split_off(self.first_column())
     }
 }
@@ -212,6 +223,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
     }
 
     let inspection = args.common.open()?;
+    let hostnames = Hostnames::read(&inspection);
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
         let mut list = List::new(out, args.common.read.format, kind.columns())?;
@@ -222,7 +234,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
                     if let Some(line) = kind.line(&object)
                         && (line.id.starts_with(prefix) || line.name.starts_with(prefix))
                     {
-                        print_result = list.add(&line, |line| kind.cells(line));
+                        print_result = list.add(&line, |line| kind.cells(line, &hostnames));
                     }
                 }
                 Err(error) => {
