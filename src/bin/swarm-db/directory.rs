@@ -122,3 +122,12 @@ pub fn reject_docker(path: &Path) -> anyhow::Result<()> {
     );
     Ok(())
 }
+
+/// Returns whether `target`, which need not exist yet, is inside the directory `source`.
+pub fn is_inside(target: &Path, source: &Path) -> std::io::Result<bool> {
+    let source = source.canonicalize()?;
+    let existing_ancestor = std::path::absolute(target)?
+        .ancestors()
+        .find_map(|dir| dir.canonicalize().ok());
+    Ok(existing_ancestor.is_some_and(|dir| dir.starts_with(source)))
+}

@@ -45,6 +45,8 @@ fn hash_objects(view: &View, stop: &CancellationToken) -> Result<Option<StateHas
             if stop.is_cancelled() {
                 return Ok(None);
             }
+
+            // Hash the plaintext, because each member encrypts its rows with its own key.
             let payload = rows::open(view.db(), key, sealed)?.payload;
             for part in [key, &payload] {
                 hash.update(&(part.len() as u64).to_be_bytes());
@@ -52,6 +54,7 @@ fn hash_objects(view: &View, stop: &CancellationToken) -> Result<Option<StateHas
             }
         }
     }
+
     let mut bytes = [0; digest::SHA256_OUTPUT_LEN];
     bytes.copy_from_slice(hash.finish().as_ref());
     Ok(Some(StateHash(bytes)))

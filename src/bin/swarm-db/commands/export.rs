@@ -49,12 +49,14 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     validate_output_path(&args.read.dir, &args.file)?;
     let inspection = args.read.open()?;
     eprintln!("{PLAINTEXT_WARNING}");
+
     let path = &args.file;
     let context = || format!("cannot write {}", path.display());
     let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).with_context(context)?;
     let summary = write_snapshot(&inspection, file.as_file_mut(), path)?;
     file.persist_noclobber(path).with_context(context)?;
     sync_directory(parent_of(path)).with_context(context)?;
+
     print::result(args.read.format, &summary, |out| {
         writeln!(
             out,
@@ -70,6 +72,7 @@ fn validate_output_path(dir: &Path, output: &Path) -> anyhow::Result<()> {
     if fs::symlink_metadata(output).is_ok() {
         bail!("{} already exists; choose another name", output.display());
     }
+
     let parent = parent_of(output);
     let canonical_parent = fs::canonicalize(parent)
         .with_context(|| format!("cannot open directory {}", parent.display()))?;
@@ -90,8 +93,10 @@ fn write_snapshot(
 ) -> anyhow::Result<ExportSummary> {
     let snapshot = inspection.snapshot().context("cannot read the database")?;
     let metadata = snapshot.metadata();
+
     let mut out = BufWriter::new(&mut *file);
-    let (mut result, mut bytes) = (Ok(()), 0);
+    let mut result = Ok(());
+    let mut bytes = 0;
     snapshot
         .write(|chunk| {
             bytes += chunk.len() as u64;
@@ -103,6 +108,7 @@ fn write_snapshot(
         .and_then(|()| out.flush())
         .and_then(|()| out.get_ref().sync_all())
         .with_context(|| format!("cannot write {}", path.display()))?;
+
     Ok(ExportSummary {
         path: path.display().to_string(),
         bytes,

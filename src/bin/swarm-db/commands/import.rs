@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
 use super::Outcome;
+use crate::directory::is_inside;
 use crate::docker::{self, Mode, OnCorruption, Source, Summary, TempConversion};
 use crate::print::{self, Format};
 use swarm_manager::agent::remotes;
@@ -81,6 +82,7 @@ impl EngineState {
         };
         let state =
             state.with_context(|| format!("cannot read {} (it is optional)", path.display()))?;
+
         ensure!(
             !state.join_in_progress,
             "{} records an unfinished join; use the directory of another manager",
@@ -99,6 +101,7 @@ impl EngineState {
                 "data_path_addr": Some(&self.data_path_addr).filter(|addr| !addr.is_empty()),
             });
         };
+
         let wildcard = if addr.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -125,6 +128,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         "cannot import {}: the cluster requires FIPS mode, which swarmd does not support",
         args.source.display()
     );
+
     let root_path = tls::root_path(&args.source.join("certificates"));
     let context = || format!("cannot use {} (every node has a copy)", root_path.display());
     let root_pem = fs::read(&root_path).with_context(context)?;
@@ -146,31 +150,48 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         }
         summary
     } else {
-        let staging = Staging::begin(&args.state_dir, IMPORT_STAGING)?;
-        let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
-        // Keep the node's TLS key and unlock key. The raft data gets a new encryption key.
-        let key_file = KeyFile::new(&certificates, source.kek.clone());
-        let node = &source.cert_and_key;
-        key_file.write(&node.certificate_pem, &node.key, None)?;
-        write_atomic(&tls::root_path(&certificates), &root_pem, FILE_MODE)?;
-        let summary = docker::convert(&mut source, dir, &key_file.data_keys()?, mode)?.1;
-        check_running_managers(&summary, mode)?;
-
-        let settings = engine.node_settings(&source.identity.address, args.advertise_addr);
-        let settings = serde_json::to_vec_pretty(&settings)?;
-        write_atomic(&dir.join("node.json"), &settings, FILE_MODE)?;
-        let manager_list = args.source.join("state.json");
-        if args.in_place && manager_list.exists() && remotes::load(&manager_list).is_ok() {
-            write_atomic(&dir.join("state.json"), &fs::read(manager_list)?, FILE_MODE)?;
-        }
-        staging.commit()?;
-        summary
+        create_state_dir(args, &mut source, mode, &engine, &root_pem)?
     };
+
     if let Err(error) = check_certificate(&root_pem, &source.cert_and_key.certificate_pem) {
         summary.warnings.push(format!(
             "{error}; run `swarm-db renew-certs` on the new directory"
         ));
     }
+    Ok(summary)
+}
+
+/// Builds the state directory in a staging directory, and moves it into place once it is complete.
+fn create_state_dir(
+    args: &Args,
+    source: &mut Source,
+    mode: Mode,
+    engine: &EngineState,
+    root_pem: &[u8],
+) -> anyhow::Result<Summary> {
+    let staging = Staging::begin(&args.state_dir, IMPORT_STAGING)?;
+    let dir = staging.path();
+
+    // Keep the node's TLS key and unlock key. The raft data gets a new encryption key.
+    let certificates = dir.join("certificates");
+    let key_file = KeyFile::new(&certificates, source.kek.clone());
+    let node = &source.cert_and_key;
+    key_file.write(&node.certificate_pem, &node.key, None)?;
+    write_atomic(&tls::root_path(&certificates), root_pem, FILE_MODE)?;
+
+    // The managers' addresses are known only after the log has been converted.
+    let summary = docker::convert(source, dir, &key_file.data_keys()?, mode)?.1;
+    check_running_managers(&summary, mode)?;
+
+    let settings = engine.node_settings(&source.identity.address, args.advertise_addr);
+    let settings = serde_json::to_vec_pretty(&settings)?;
+    write_atomic(&dir.join("node.json"), &settings, FILE_MODE)?;
+    let manager_list = args.source.join("state.json");
+    if args.in_place && manager_list.exists() && remotes::load(&manager_list).is_ok() {
+        write_atomic(&dir.join("state.json"), &fs::read(manager_list)?, FILE_MODE)?;
+    }
+
+    staging.commit()?;
     Ok(summary)
 }
 
@@ -181,6 +202,7 @@ fn open_source(args: &Args) -> anyhow::Result<Source> {
     if args.accept_log_loss {
         return open(OnCorruption::Truncate);
     }
+
     match open(OnCorruption::Fail) {
         Err(error) if args.takeover && open(OnCorruption::Truncate).is_ok() => {
             Err(error
@@ -196,22 +218,20 @@ fn check_certificate(root_pem: &[u8], certificate: &[u8]) -> anyhow::Result<()> 
 }
 
 fn check_arguments(args: &Args) -> anyhow::Result<()> {
-    let (source, target) = (&args.source, &args.state_dir);
+    let source = &args.source;
+    let target = &args.state_dir;
     fs::read_dir(source).with_context(|| format!("cannot open {}", source.display()))?;
     ensure!(
         docker::is_docker_directory(source),
         "{} is not the swarm directory of a Docker Engine, such as /var/lib/docker/swarm",
         source.display()
     );
-    let existing_ancestor = std::path::absolute(target)?
-        .ancestors()
-        .find_map(|dir| dir.canonicalize().ok());
-    let canonical_source = source.canonicalize()?;
     ensure!(
-        !existing_ancestor.is_some_and(|dir| dir.starts_with(canonical_source)),
+        !is_inside(target, source)?,
         "{} is inside the source; choose another directory",
         target.display()
     );
+
     ensure!(
         args.advertise_addr
             .is_none_or(|addr| !addr.ip().is_unspecified() && addr.port() > 0),
@@ -233,6 +253,7 @@ fn check_running_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
         !is_listening(own_addr),
         "this manager still runs at {own_addr}; stop it, then import its current directory"
     );
+
     if let Mode::Takeover(_) = mode {
         let others = summary.managers.values().filter(|addr| *addr != own_addr);
         let running: Vec<&str> = others
@@ -259,6 +280,7 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
         .iter()
         .map(|(name, count)| cells![name, count]);
     writeln!(out, "{}", table(&["TABLE", "OBJECTS"], rows))?;
+
     for warning in &summary.warnings {
         writeln!(out, "warning: {warning}")?;
     }
@@ -268,6 +290,7 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
             "warning: {field} is unknown; swarmd drops it when it updates the object"
         )?;
     }
+
     let Summary {
         cluster_id,
         node_id,
@@ -285,10 +308,13 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
             "Entries after index {commit_index} may have been acknowledged, and are kept."
         )?;
     }
-    let (source, dir) = (args.source.display(), args.state_dir.display());
+
+    let source = args.source.display();
+    let dir = args.state_dir.display();
     if args.dry_run {
         return writeln!(out, "Dry run: nothing was written to {dir}.");
     }
+
     let flag = if args.in_place {
         " --allow-engine-managers"
     } else {
@@ -299,12 +325,14 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
         "The Engine must never use the directory {source} again; move it away.\n\
          Start the manager with:\n  swarmd --state-dir {dir}{flag} (and its usual flags)"
     )?;
+
     if args.takeover {
         writeln!(
             out,
             "The cluster starts paused. To see why, run:\n  swarmctl cluster resume"
         )?;
     }
+
     if args.takeover && summary.managers.len() > 1 {
         writeln!(
             out,

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
 
 use super::Outcome;
-use crate::directory::reject_docker;
+use crate::directory::{is_inside, reject_docker};
 use swarm_manager::cli::output::print_line;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::unlock::UnlockArgs;
@@ -117,12 +117,8 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
 
 /// Builds the salvaged state inside `target`, without committing it.
 fn stage_backup(args: &SalvageArgs, target: &Path) -> anyhow::Result<offline::SalvagedBackup> {
-    let backup = args.dir.canonicalize()?;
-    let nearest_existing = std::path::absolute(target)?
-        .ancestors()
-        .find_map(|path| path.canonicalize().ok());
     ensure!(
-        !nearest_existing.is_some_and(|path| path.starts_with(&backup)),
+        !is_inside(target, &args.dir)?,
         "{} is inside the backup; choose another directory",
         target.display()
     );

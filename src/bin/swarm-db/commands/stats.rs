@@ -26,6 +26,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     if let Err(error) = inspection.check_database_open() {
         eprintln!("cannot read the database: {error}");
     }
+
     let stats = inspection.stats()?;
     print::result(args.read.format, &stats, |out| print_text(out, &stats))?;
     let is_intact = stats.unreadable_rows == 0 && inspection.check_database_open().is_ok();
@@ -44,6 +45,7 @@ fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {
     });
     let columns = ["TABLE", "ROWS", "LIVE BYTES", "SEALED BYTES", "LARGEST"];
     writeln!(out, "{}", table(&columns, rows))?;
+
     let rows = stats.families.iter().map(|family| {
         cells![
             family.family,
@@ -55,16 +57,19 @@ fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {
     });
     let columns = ["FAMILY", "ENTRIES", "LIVE BYTES", "FILES", "FILE BYTES"];
     writeln!(out, "{}", table(&columns, rows))?;
+
     let rows = stats
         .files
         .iter()
         .map(|files| cells![files.kind, files.files, files.bytes]);
     writeln!(out, "{}", table(&["KIND", "FILES", "BYTES"], rows))?;
+
     let rows = stats
         .largest
         .iter()
         .map(|object| cells![object.table, object.id, object.bytes]);
     writeln!(out, "{}", table(&["LARGEST", "ID", "BYTES"], rows))?;
+
     match &stats.log {
         Some(log) => {
             let rows = log
@@ -80,6 +85,7 @@ fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {
         }
         None => writeln!(out, "log: cannot be read")?,
     }
+
     let reclaimable = &stats.reclaimable;
     writeln!(
         out,

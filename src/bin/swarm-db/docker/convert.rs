@@ -111,9 +111,13 @@ pub fn convert(
     let inspection = Inspection::open(dir, ring, &RaftStoreOptions::default())?;
     let status = inspection.report().startup;
     ensure!(status.usable, Corruption::new(&source.path, status.text));
-    let (mut actual, mut unknown_fields) = (Digests::default(), UnknownFields::default());
+
+    // Read every object back from the disk, and compare it with the source.
+    let mut actual = Digests::default();
+    let mut unknown_fields = UnknownFields::default();
     let total_bytes = converter.expected.bytes();
-    let (mut object_bytes, mut result) = (0, Ok(()));
+    let mut object_bytes = 0;
+    let mut result = Ok(());
     inspection.snapshot()?.write(|chunk| {
         object_bytes += chunk.len() as u64;
         converter
@@ -124,6 +128,7 @@ pub fn convert(
         result.is_ok()
     })?;
     converter.progress.finish();
+
     result
         .and_then(|()| converter.expected.check_equal(&actual))
         .map_err(|error| Corruption::new(&source.path, error))?;
@@ -175,13 +180,16 @@ impl Converter {
             RaftStores::open(&dir, ring, &RaftStoreOptions::default())?;
         let store = Store::open_with_cache(db, OBJECT_CACHE_BYTES)?;
         log.claim(source.identity.clone(), &HardState::default(), &[])?;
+
         if let Some(snapshot) = source.snapshot.take() {
             self.install_snapshot(snapshot, &Incoming::new(dir.clone(), store.clone()))?;
             log.reset(source.scan.start)?;
             store.finish_install()?;
         }
 
-        let (scan, hard_state) = (&source.scan, source.scan.hard_state());
+        // A member of a running group must not apply uncommitted entries, which its leader may replace.
+        let scan = &source.scan;
+        let hard_state = scan.hard_state();
         let (applied, unapplied) = scan.entries.split_at(match mode {
             Mode::InPlace => usize::try_from(hard_state.commit - scan.start.index)?,
             Mode::Takeover(_) => scan.entries.len(),
@@ -198,6 +206,7 @@ impl Converter {
             identity.address.clone_from(&member.addr);
             log.set_identity(identity.clone())?;
         }
+
         if let Mode::Takeover(addr) = mode {
             let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
             // A takeover is an offline `--force-new-cluster`.
@@ -205,12 +214,14 @@ impl Converter {
             plan.execute(&mut log, &addr, /* detached */ false)?;
             replay(&log, &store)?;
         }
+
         for name in store.view(services_sharing_addresses)? {
             source.warnings.push(format!(
                 "a task of service {name} shares its address with another task; to replace it, \
                  run `docker service update --force {name}`"
             ));
         }
+
         store.flush()?;
         store.close();
         log.close()?;
@@ -223,15 +234,19 @@ impl Converter {
             metadata,
             data,
         } = snapshot;
+
         let mut spool = incoming.begin(&metadata)?;
         for chunk in data.chunks(BATCH_BYTES) {
             spool.push(chunk)?;
         }
         spool.finish()?;
-        let (installed_bytes, total) = (Cell::new(0), data.len() as u64);
+
+        let installed_bytes = Cell::new(0);
+        let total = data.len() as u64;
         self.expected
             .add_snapshot(data)
             .map_err(|error| Corruption::new(&path, error))?;
+
         incoming.accept(metadata.index(), metadata.term())?;
         // The callback is given no size, so estimate the progress as `BATCH_BYTES` per call.
         let installed = incoming.install(&|| {
@@ -256,12 +271,14 @@ impl Converter {
     ) -> anyhow::Result<()> {
         let mut entries = entries.iter().peekable();
         while entries.peek().is_some() {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while let Some(location) = entries.next_if(|_| bytes < BATCH_BYTES) {
                 bytes += location.frame.len();
                 batch.push(source.wal.entry(location)?);
             }
             log.append(&batch, None)?;
+
             if let Some(store) = store {
                 batch.retain(|entry| entry.entry_type == EntryType::EntryNormal);
                 for entry in batch {
@@ -271,6 +288,7 @@ impl Converter {
                 }
                 replay(log, store)?;
             }
+
             self.copied_bytes += bytes as u64;
             self.progress.show("log", self.copied_bytes, self.log_bytes);
         }

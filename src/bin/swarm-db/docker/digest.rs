@@ -103,6 +103,7 @@ impl Digests {
                 .zip(change.target)
                 .context("unknown action or object kind")?;
             let key = (table, ObjectId::decode(&*object)?.id);
+
             let exists = changes
                 .get(&key)
                 .map_or(self.0.contains_key(&key), Option::is_some);
@@ -112,6 +113,7 @@ impl Digests {
             }
             changes.insert(key, (action != Action::Remove).then(|| digest(&object)));
         }
+
         for (key, digest) in changes {
             match digest {
                 Some(digest) => self.0.insert(key, digest),

@@ -74,6 +74,7 @@ impl RaftFiles {
         let dirs = LAYOUT_SUFFIXES.map(|layout| root.join(format!("raft/{kind}{layout}")));
         let layout = dirs.iter().position(|dir| dir.exists()).unwrap_or(0);
         let dir = dirs[layout].clone();
+
         let context = || format!("cannot list {}", dir.display());
         let mut files = Vec::new();
         if dir.try_exists().with_context(context)? {
@@ -82,6 +83,7 @@ impl RaftFiles {
             }
         }
         files.sort();
+
         let keys =
             (layout == 0).then(|| deks.current.iter().chain(&deks.pending).cloned().collect());
         Ok(RaftFiles { dir, files, keys })

@@ -48,6 +48,7 @@ fn decode(content: Vec<u8>) -> anyhow::Result<(raftpb::SnapshotMetadata, Vec<u8>
         file.crc() == crc32c::crc32c(file.data()),
         "checksum mismatch"
     );
+
     let snapshot = raftpb::Snapshot::decode(Bytes::from(file.data.unwrap_or_default()))?;
     let metadata = snapshot.metadata.unwrap_or_default();
     check_index_or_term(metadata.term())?;

@@ -51,12 +51,14 @@ impl Source {
                 backup.path.display()
             );
         }
+
         let certificates = path.join("certificates");
         let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
         let content = Zeroizing::new(files::read(&key_path)?);
         let name = key_path.display().to_string();
         let NodeKey { kek, deks } =
             NodeKey::parse(&content, &name, "when the Engine stopped", keys)?;
+
         let cert_and_key = KeyFile::new(&certificates, kek.clone()).peek()?;
         let chain = Certificate::parse_bundle(&cert_and_key.certificate_pem)?;
         let subject = chain
@@ -72,6 +74,7 @@ impl Source {
         );
         let log_dir = segments.dir.clone();
         let wal = Wal::open(segments)?;
+
         let mut corrupt_snapshots = Vec::new();
         let snapshots = RaftFiles::list(path, "snap", &deks)?;
         let snapshot = snapshot::load(&snapshots, &mut corrupt_snapshots)?;
@@ -89,6 +92,7 @@ impl Source {
         if !corrupt_snapshots.is_empty() && !can_replay_log {
             bail!(corrupt_snapshots.remove(0));
         }
+
         // A snapshot is missing if the log mentions a newer one than was loaded. Fail if the
         // entries that it covered cannot be decrypted.
         let LogPosition { index, term } = scan.last_snapshot;
@@ -96,6 +100,7 @@ impl Source {
             let file = snapshots.dir.join(format!("{term:016x}-{index:016x}.snap"));
             bail!(Corruption::new(&file, "the file is missing"));
         }
+
         let warnings = corrupt_snapshots
             .iter()
             .map(|Corruption { file, reason, .. }| {
@@ -107,7 +112,8 @@ impl Source {
                 on_corruption == OnCorruption::Truncate && scan.owner.is_some(),
                 corruption
             );
-            let (last, file) = (scan.last().index, corruption.file.display());
+            let last = scan.last().index;
+            let file = corruption.file.display();
             warnings.push(format!(
                 "writes after index {last} are lost: {file}: {}",
                 corruption.reason
@@ -126,6 +132,7 @@ impl Source {
             scan.hard_state().commit > 0,
             Corruption::new(&log_dir, "no committed entries")
         );
+
         let cluster_id = &subject.organization;
         let identity = Identity::new(owner.raft_id, &owner.node_id, cluster_id, &owner.addr);
         Ok(Source {

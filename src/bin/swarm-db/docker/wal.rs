@@ -87,6 +87,7 @@ impl Wal {
             let bytes = checked_size(&path)?;
             let file =
                 File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+
             // Ignore other errors: they mean that the file system does not support locks, and an
             // Engine cannot run on such a file system.
             let lock = fcntl_lock(&file, FlockOperation::NonBlockingLockShared);
@@ -96,6 +97,7 @@ impl Wal {
                  the directory",
                 path.display()
             );
+
             segments.push(Segment {
                 sequence,
                 first_index,
@@ -123,14 +125,17 @@ impl Wal {
         if let Err(error) = self.scan_segments(&mut scan) {
             scan.corruption = Some(error.downcast()?);
         }
+
         // Terms never decrease along a log. Entries of an older term than the snapshot's are thus
         // stale: a snapshot from the leader has replaced them.
         let first_entry = scan.entries.first();
         if first_entry.is_some_and(|entry| entry.term < start.term) {
             scan.entries.clear();
         }
+
         if scan.corruption.is_none() && scan.state.commit() > scan.last().index {
-            let (commit, last) = (scan.state.commit(), scan.last().index);
+            let commit = scan.state.commit();
+            let last = scan.last().index;
             let reason = format!("index {commit} is committed, but the log ends at {last}");
             scan.corruption = Some(Corruption::new(&self.raft_files.dir, reason));
         }
@@ -147,11 +152,13 @@ impl Wal {
             let reason = format!("no segment or snapshot holds entry {next}");
             Corruption::new(&self.raft_files.dir, reason)
         })?;
+
         for (number, segment) in self.segments.iter().enumerate().skip(first) {
             ensure!(
                 segment.sequence - self.segments[first].sequence == (number - first) as u64,
                 Corruption::new(&segment.path, "the previous segment is missing")
             );
+
             let content = segment.read(0..segment.bytes)?;
             let mut offset = 0;
             while let Some((record, end)) = record_at(&content, offset)
@@ -161,6 +168,7 @@ impl Wal {
                     .map_err(|error| Corruption::at(&segment.path, offset, error))?;
                 offset = end;
             }
+
             let is_last = number + 1 == self.segments.len();
             scan.warning = segment
                 .check_end(&content, offset, is_last)
@@ -208,10 +216,13 @@ impl Segment {
             offset > 0,
             "invalid header, or the previous segment is truncated"
         );
+
+        // Only the last segment can end in a torn write.
         if !is_last {
             ensure!(is_zero(&content[offset..]), "invalid or truncated record");
             return Ok(None);
         }
+
         if let Some((_, end)) = frame_at(content, offset) {
             if is_zero(&content[offset..]) {
                 return Ok(None);
@@ -231,6 +242,7 @@ impl Segment {
                 );
             }
         }
+
         ensure!(
             !was_synced(content, offset),
             "invalid record before the end of the log"
@@ -256,7 +268,8 @@ impl Scan {
     /// Returns the hard state, adjusted to match the snapshot and entries. etcd writes the hard
     /// state last, so a crash can leave the stored one outdated.
     pub fn hard_state(&self) -> HardState {
-        let (state, last) = (&self.state, self.last());
+        let state = &self.state;
+        let last = self.last();
         HardState {
             term: state.term().max(last.term),
             vote: if state.term() < last.term {
@@ -291,9 +304,12 @@ impl Scan {
             }
             ENTRY => {
                 let entry = raftpb::Entry::decode(record.data())?;
-                let (index, term) = (entry.index(), check_index_or_term(entry.term())?);
+                let index = entry.index();
+                let term = check_index_or_term(entry.term())?;
                 let last = self.last().index;
                 ensure!(index <= last + 1, "entry {index} follows entry {last}");
+
+                // An entry replaces all earlier entries from its index on.
                 let preceding_entries = index.saturating_sub(self.start.index + 1);
                 self.entries.truncate(usize::try_from(preceding_entries)?);
                 if index > self.start.index {
@@ -337,6 +353,7 @@ fn frame_at(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
     let (word, rest) = content.get(offset..)?.split_first_chunk()?;
     let length = usize::try_from(u64::from_le_bytes(*word) << 8 >> 8).ok()?;
     let record = rest.get(..length)?;
+
     let is_padded = word[7] & 0x80 != 0;
     let padding = if is_padded {
         usize::from(word[7] & 7)
