@@ -125,13 +125,17 @@ impl RaftStores {
         prepare_raft_dir(dir)?;
         super::log::evict_tail(dir)?;
         snapshot::install_at_startup(dir, ring, &options.db)?;
+
+        // Read the database without changing it, to learn which log entries must be intact.
         let applied = match active_database(dir)? {
             Some(path) => Db::probe(&path, ring, &options.db)?,
             None => LogPosition::default(),
         };
         prepare_log_files(dir, applied.index)?;
         let (mut log, watermark) = open_log(dir, ring, options, applied)?;
-        // A refusal for lost writes comes before RocksDB can delete the files that hold them.
+
+        // Refuse a database that has lost writes before opening it for writing. RocksDB would then
+        // delete the files that its manifest no longer lists, and a salvage needs those.
         if dir.raft_active().exists() {
             check_database_reaches_log(applied, log.last_compacted())
                 .map_err(|rejection| validation_error(dir, rejection))?;
@@ -145,13 +149,16 @@ impl RaftStores {
             }
             None => Arc::new(create_db(dir, ring, options)?),
         };
+
         check_owner(dir, &db, &log, &watermark, options)?;
         let applied = match log.identity() {
             Some(_) => reconcile(dir, &db, &mut log, watermark)?,
             None => LogPosition::default(),
         };
+
         let has_corrupt_files = drop_corrupt_entries(dir, &db, &mut log, applied.index)?;
-        // The ring has older keys until a rotation is complete.
+        // Rewrite the log to get rid of corrupt files, or of files that were sealed with a previous
+        // data key. The ring keeps older keys until a rotation is complete.
         if has_corrupt_files
             || (log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty())
         {
@@ -170,6 +177,7 @@ fn prepare_log_files(dir: &StateDir, applied: u64) -> Result<(), OpenError> {
             ValidationError::Corruption(corruption),
         ));
     }
+
     if let Some(torn) = log_scan.torn {
         tracing::info!(
             file = %torn.file.display(),
@@ -182,6 +190,7 @@ fn prepare_log_files(dir: &StateDir, applied: u64) -> Result<(), OpenError> {
         let written = padding.write_to(file);
         written.map_err(|error| StateDirError::io("write", file, error))?;
     }
+
     // After an interrupted file switch, the name of the last file may not be durable yet.
     Ok(state_dir::sync_dir(&dir.raft_log())?)
 }
@@ -198,6 +207,7 @@ fn open_log(
         Err(error) if error.kind() == FailureKind::Corruption => (Err(error.to_string()), None),
         Err(error) => return Err(LogError::from(error).into()),
     };
+
     let log = RaftLog::open_with(
         dir,
         &dir.raft_log(),
@@ -252,10 +262,12 @@ fn drop_corrupt_entries(
     let Some(corruption) = findings.corruptions.first() else {
         return Ok(false);
     };
+
     if let Err(error) = db.flush_and_verify() {
         tracing::error!(%corruption, %error, "keeping corrupt applied entries of the raft log");
         return Ok(false);
     }
+
     tracing::warn!(%corruption, "dropping corrupt applied entries of the raft log");
     log.compact(applied)?;
     Ok(true)
@@ -284,10 +296,12 @@ fn rewrite_log_files(
         tracing::warn!(%error, "keeping the old raft log files");
         return Ok(log);
     }
+
     // Persist the reconciled commit index.
     log.close()?;
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
+
     let watermark = WatermarkFile::open_writable(&dir.raft_watermark()).map_err(LogError::from)?;
     let mut log = RaftLog::open(dir, Some(watermark), ring, &options.log)?;
     if rewritten && ring.older_keys().is_empty() {
@@ -317,6 +331,7 @@ fn read_disk_state<F: FileSystem>(
             term => term,
         }
     };
+
     let hard_state = log.hard_state();
     Ok(DiskState {
         applied,
@@ -351,10 +366,13 @@ fn check_owner<F: FileSystem>(
         }
         return Ok(());
     };
+
     match &options.cluster_id {
         Some(expected) if *expected != identity.cluster_id => {
-            let (found, expected) = (identity.cluster_id.clone(), expected.clone());
-            let rejection = ValidationError::OtherCluster { found, expected };
+            let rejection = ValidationError::OtherCluster {
+                found: identity.cluster_id.clone(),
+                expected: expected.clone(),
+            };
             Err(validation_error(dir, rejection))
         }
         _ => Ok(()),
@@ -390,6 +408,7 @@ fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
     if dir.raft_format().exists() {
         return check_format(dir);
     }
+
     for path in [dir.raft_log(), dir.raft_db()] {
         let entries = children(&path).map_err(|error| StateDirError::read(&path, error))?;
         if !entries.is_empty() {
