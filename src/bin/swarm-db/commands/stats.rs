@@ -1,12 +1,14 @@
 //! `swarm-db stats`: disk usage by table, column family and file kind.
 
 use std::io::Write;
+use std::path::Path;
 
 use super::Outcome;
 use crate::directory::ReadArgs;
 use crate::print;
 use swarm_manager::cells;
 use swarm_manager::cli::output::table;
+use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::Stats;
 
 #[derive(clap::Args)]
@@ -28,12 +30,14 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     }
 
     let stats = inspection.stats()?;
-    print::result(args.read.format, &stats, |out| print_text(out, &stats))?;
+    print::result(args.read.format, &stats, |out| {
+        print_text(out, &stats, &args.read.dir)
+    })?;
     let is_intact = stats.unreadable_rows == 0 && inspection.check_database_open().is_ok();
     Ok(Outcome::from_intact(is_intact))
 }
 
-fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {
+fn print_text(out: &mut impl Write, stats: &Stats, dir: &Path) -> std::io::Result<()> {
     let rows = stats.tables.iter().map(|table| {
         cells![
             table.table,
@@ -83,6 +87,7 @@ fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {
                 log.first, log.last, log.entry_bytes, log.file_bytes
             )?;
         }
+        None if is_backup(dir) => writeln!(out, "log: none (a backup needs no log)")?,
         None => writeln!(out, "log: cannot be read")?,
     }
 
