@@ -204,7 +204,8 @@ pub fn salvage_backup(
         .chain(report.faults.iter().map(|fault| name_backup(fault)))
         .collect();
 
-    // The salvaged cluster object holds the root CA, which can replace the certificates and the key.
+    // The salvaged cluster object holds the root CA, which can replace the certificates and the
+    // key.
     if damaged.iter().any(|name| name.starts_with("certificates/")) {
         renew_certificate(staging.path(), None, keys, ca_passphrases, &Clock::system())
             .context("cannot replace the damaged certificate or key")?;

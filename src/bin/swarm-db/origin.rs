@@ -13,7 +13,8 @@ use swarm_manager::storage::inspect::{LogReport, Part, Report};
 /// The number of entries at the end of the log that are searched for a timestamp.
 const SEARCHED_ENTRIES: u64 = 64;
 
-/// The origin of a state directory or backup. Times are in RFC 3339. Damage can make any part unknown.
+/// The origin of a state directory or backup. Times are in RFC 3339. Damage can make any part
+/// unknown.
 #[derive(Default, Serialize)]
 pub struct Origin {
     cluster_id: Option<String>,

@@ -16,8 +16,8 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The remedy for a key file that is lost or damaged. Without its data keys, no data is readable.
-pub(crate) const LOST_KEY_ADVICE: &str = "restore an intact backup with `swarm-db restore` or, if other \
-    managers are left, join them with an empty state directory";
+pub(crate) const LOST_KEY_ADVICE: &str = "restore an intact backup with `swarm-db restore` or, \
+    if other managers are left, join them with an empty state directory";
 
 /// An unlocked node key file.
 pub struct NodeKey {

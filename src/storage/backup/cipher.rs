@@ -170,8 +170,8 @@ impl Cipher {
     /// Decrypts a damaged chunk in place, without authenticating it. The caller must not trust the
     /// result, which may end in garbage where the tag was.
     ///
-    /// GCM is a stream cipher, so encrypting the ciphertext again yields the plaintext, and a flipped
-    /// bit stays one flipped bit. The new tag is discarded, because it reuses a nonce.
+    /// GCM is a stream cipher, so encrypting the ciphertext again yields the plaintext, and a
+    /// flipped bit stays one flipped bit. The new tag is discarded, because it reuses a nonce.
     pub(crate) fn decrypt_unauthenticated(
         &self,
         position: ChunkPosition<'_>,

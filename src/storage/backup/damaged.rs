@@ -1,7 +1,7 @@
 //! Copying the readable parts of a damaged backup, as the first step of its salvage.
 //!
-//! A restore stops at the first file that does not match the manifest. Here, every file is copied as
-//! far as it can be read, and the damaged files are listed. The backup itself is only read.
+//! A restore stops at the first file that does not match the manifest. Here, every file is copied
+//! as far as it can be read, and the damaged files are listed. The backup itself is only read.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _, Write as _};
@@ -68,8 +68,8 @@ impl DamagedBackup {
         self.cipher.is_some()
     }
 
-    /// Writes the plaintext of all files to the new directory `target`. Returns the relative paths of
-    /// the files that are damaged or missing. The content of those files is not authenticated.
+    /// Writes the plaintext of all files to the new directory `target`. Returns the relative paths
+    /// of the files that are damaged or missing. The content of those files is not authenticated.
     pub(crate) fn extract(&self, target: &Path) -> Result<Vec<String>, BackupError> {
         let mut damaged = Vec::new();
         let files: Vec<(String, Option<&FileEntry>)> = match &self.description {
@@ -151,7 +151,8 @@ impl DamagedBackup {
             }
         }
 
-        // The hash has the last word: if only an authentication tag is damaged, the content is intact.
+        // The hash has the last word: if only an authentication tag is damaged, the content is
+        // intact.
         Ok(match entry {
             Some(entry) if HEXLOWER.encode(hash.finish().as_ref()) == entry.sha256 => {
                 FileState::Intact

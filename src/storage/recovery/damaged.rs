@@ -92,7 +92,8 @@ fn find_database(
 }
 
 /// Returns the column family of a key that looks like a row key: a table number and an ID. Index
-/// keys return `None`, because a control byte follows their table number. Indexes are rebuilt anyway.
+/// keys return `None`, because a control byte follows their table number. Indexes are rebuilt
+/// anyway.
 fn family_of_row(key: &[u8]) -> Option<ColumnFamily> {
     let table = rows::table_of(key)?;
     let id = str::from_utf8(&key[1..]).ok()?;

@@ -126,8 +126,8 @@ pub(crate) fn salvage(
 
     let RaftStores { db, log, .. } = RaftStores::open(target, ring, &RaftStoreOptions::default())?;
 
-    // Load the objects. After an interrupted snapshot install, the log belongs to an earlier history
-    // than the database, and must not be used.
+    // Load the objects. After an interrupted snapshot install, the log belongs to an earlier
+    // history than the database, and must not be used.
     let is_foreign = |log: &RaftLog<Overlay>| {
         log.term(applied.index)
             .is_ok_and(|term| term != applied.term)

@@ -36,7 +36,8 @@ pub struct Args {
     limit: usize,
 }
 
-/// Prints the report. Succeeds if a manager can run on the directory, or the backup can be restored.
+/// Prints the report. Succeeds if a manager can run on the directory, or the backup can be
+/// restored.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
     let mut inspection = args.read.open_with(&keys)?;

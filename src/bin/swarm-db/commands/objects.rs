@@ -83,7 +83,8 @@ impl Kind {
         let detail = match (self, hostnames.find_in(&line.name)) {
             // Both nodes of a pair have the same hostname.
             (Kind::Pairs, _) => line.detail.clone(),
-            // The record of a node, such as a drain, keeps the node ID in its name, as `get` needs it.
+            // The record of a node, such as a drain, keeps the node ID in its name, as `get` needs
+            // it.
             (Kind::Records(_), Some(host)) => {
                 format!("{host}: {}", hostnames.replace_ids(&line.detail))
             }

@@ -187,7 +187,8 @@ impl Converter {
             store.finish_install()?;
         }
 
-        // A member of a running group must not apply uncommitted entries, which its leader may replace.
+        // A member of a running group must not apply uncommitted entries, which its leader may
+        // replace.
         let scan = &source.scan;
         let hard_state = scan.hard_state();
         let (applied, unapplied) = scan.entries.split_at(match mode {
