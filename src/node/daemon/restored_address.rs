@@ -43,7 +43,7 @@ impl Adopted {
         Ok(text)
     }
 
-    fn advice_for_host(self) -> String {
+    pub fn advice_for_host(self) -> String {
         const COMMAND: &str = "`docker swarm init --force-new-cluster --advertise-addr ADDRESS`";
         match self {
             Adopted::Known(_) => String::new(),

@@ -513,8 +513,6 @@ pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), StateD
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn mode(path: &Path) -> u32 {

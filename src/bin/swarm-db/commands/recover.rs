@@ -109,7 +109,7 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
         "{}\n{}\n{}The backup is unchanged.\nNext, {}.",
         salvaged.report,
         salvaged.preview,
-        adopted.advice(),
+        adopted.advice_for_host(),
         next.advice(target)
     ))?;
     Ok(Outcome::Success)
