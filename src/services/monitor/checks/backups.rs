@@ -1,0 +1,158 @@
+//! Checks of backups, and of a cluster that was restored from one.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::{CLUSTER, Checks, MINUTE, format_duration};
+use crate::api::findings::Severity::{Critical, Note, Warning};
+use crate::services::model::remedy::{ManagerRemedy, NodeRef, Quoted, Remedy};
+use crate::services::model::restore::PAUSED;
+use crate::services::monitor::facts::Manager;
+use crate::services::monitor::kinds::Kind;
+use crate::storage::dir::files::parent_of;
+
+/// Twice the time for which constant deploys can delay a backup.
+const UNSAVED_SECS_MAX: i64 = 30 * MINUTE;
+
+pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
+    let Some(backups) = &manager.status.backups else {
+        return;
+    };
+    let name = checks.facts.node_name(&manager.status.node_id);
+    let fix = [ManagerRemedy::BackUp];
+    if !backups.error.is_empty() {
+        let message = format!(
+            "the last backup of manager {name} failed: {}",
+            backups.error
+        );
+        checks.add(Kind::BackupFailed, Warning, name, message, fix.clone());
+    }
+    if backups.pruned_for_space {
+        let message =
+            format!("manager {name} removed its oldest backups early to make room for a new one");
+        let fix = [ManagerRemedy::FreeBackupSpace];
+        checks.add(Kind::LowDisk, Warning, name, message, fix);
+    }
+    if !backups.mirror_error.is_empty() {
+        let message = format!(
+            "Docker's swarm directory on {name} lacks the newest backup: {}",
+            backups.mirror_error
+        );
+        let fix = [ManagerRemedy::RepairMirror];
+        checks.add(Kind::BackupNotMirrored, Warning, name, message, fix);
+    }
+    if manager.status.autolock
+        && let Some(path) = backups.unprotected.last()
+    {
+        let message =
+            format!("backups on {name} predate autolock, and give away every secret of their time");
+        let paths = backups.unprotected.iter().cloned().map(Quoted);
+        let fix = [ManagerRemedy::ReplaceBackups {
+            directory: Quoted(parent_of(Path::new(path)).display().to_string()),
+            paths: Vec::from_iter(paths.map(|path| path.to_string())).join(" "),
+        }];
+        checks.add(Kind::BackupUnprotected, Warning, name, message, fix);
+    }
+    // The remedy for a stale backup would save a state that the operator has not accepted yet,
+    // or that is wrong.
+    if backups.paused || checks.facts.is_diverged(manager.status.raft_id) {
+        return;
+    }
+    if backups.outdated {
+        let message = format!(
+            "the last backup of manager {name} predates a rotation of the root CA or unlock key"
+        );
+        checks.add(Kind::BackupStale, Warning, name, message, fix.clone());
+    }
+    let interval = backups.interval_seconds as i64;
+    let age = manager
+        .backup_age_secs()
+        .unwrap_or(manager.status.uptime_seconds as i64);
+    if interval > 0 && age > interval.saturating_mul(2).max(10 * MINUTE) {
+        let (age, interval) = (format_duration(age), format_duration(interval));
+        let message = format!("manager {name} has had no backup for {age} (due every {interval})");
+        checks.add(Kind::BackupStale, Warning, name, message, fix);
+    } else if let Some(age @ UNSAVED_SECS_MAX..) = manager.unsaved_age_secs()
+        && !backups.outdated
+    {
+        let age = format_duration(age);
+        let message = format!("manager {name} has no backup of the changes of the last {age}");
+        checks.add(Kind::BackupStale, Warning, name, message, fix);
+    }
+}
+
+/// Notes that the cluster would not outlive the hosts of its managers. One manager's backups
+/// are enough for that.
+pub(super) fn check_backup_settings(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    // A locked manager does not report its settings.
+    if facts.local.status.backups.is_none() {
+        return;
+    }
+    let all = facts.managers().flat_map(|manager| &manager.status.backups);
+    let scheduled = Vec::from_iter(all.filter(|backups| backups.interval_seconds > 0));
+    if scheduled.is_empty() {
+        let message = "scheduled backups are off";
+        checks.add(
+            Kind::BackupOff,
+            Note,
+            CLUSTER,
+            message,
+            [ManagerRemedy::ScheduleBackups],
+        );
+    } else if scheduled.iter().all(|backups| backups.stays_on_host) {
+        let message = "backups stay on the managers' hosts, and would be lost with them";
+        checks.add(
+            Kind::BackupLocal,
+            Note,
+            CLUSTER,
+            message,
+            [ManagerRemedy::CopyBackups],
+        );
+    }
+}
+
+pub(super) fn check_restore(checks: &mut Checks<'_>) {
+    let report = &checks.facts.workload.restore;
+    if report.phase().is_paused() {
+        let fix = [Remedy::Resume];
+        checks.add(Kind::ClusterPaused, Critical, CLUSTER, PAUSED, fix);
+        return;
+    }
+    for node in report.nodes.iter().filter(|node| !node.is_down) {
+        let Some(state) = &node.state else { continue };
+        let name = &node.name;
+        if state.may_run_unknown_task() {
+            let message = format!(
+                "node {name} starts no task until it has listed and stopped the containers \
+                 that the restored backup lacks"
+            );
+            let node = NodeRef {
+                id: state.node_id.clone(),
+                name: name.clone(),
+            };
+            let fix = [Remedy::ReadEngineLog { node }];
+            checks.add(Kind::PlaceholdersRunning, Warning, name, message, fix);
+        } else {
+            let message =
+                format!("node {name} keeps stopped containers that the restored backup lacked");
+            let fix = [Remedy::RemovePlaceholders];
+            checks.add(Kind::Placeholders, Note, name, message, fix);
+        }
+    }
+}
+
+pub(super) fn check_old_hosts(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    let callers = BTreeMap::from_iter(facts.managers().flat_map(|manager| &manager.old_hosts));
+    for (node_id, addr) in callers {
+        let node = facts.workload.nodes.get(node_id);
+        let name = node.map_or(node_id, |node| &node.name);
+        let message = format!(
+            "the host that was node {name} before the restore still runs at {addr}; its key is \
+             refused, but its containers may run on"
+        );
+        let fix = [Remedy::StopOldHost { addr: addr.clone() }];
+        checks.add(Kind::OldHostRunning, Critical, name, message, fix);
+    }
+}

@@ -1,0 +1,325 @@
+//! Checks of the raft group: its quorum, elections, links and members.
+
+use super::{CLUSTER, Checks, critical_if};
+use crate::api::admin::{Fault, MemberStatus, StatusResponse};
+use crate::api::findings::Severity::{Critical, Warning};
+use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
+use crate::services::model::remedy::{ManagerRemedy, Rejoin, Remedy};
+use crate::services::monitor::facts::Manager;
+use crate::services::monitor::kinds::Kind;
+
+/// Time without a leader that is tolerated: longer than an election takes, even on slow disks.
+const LEADERLESS_SECS_MAX: u64 = 30;
+/// Number of recent elections that is tolerated beyond one per manager, which a rolling restart can
+/// cause.
+const EXTRA_ELECTIONS_MAX: usize = 1;
+/// Time after which a demotion counts as deferred although enough managers are reachable. It
+/// normally takes less than a second.
+const DEMOTION_SECS_MAX: i64 = 5;
+
+/// Returns true if this manager's data is damaged, and the healthy others are a quorum. After a
+/// return to a VM snapshot, for example, it ignores the leader that they have.
+pub(super) fn is_left_out(checks: &Checks<'_>) -> bool {
+    let status = &checks.facts.local.status;
+    let mut voters = status.members.iter().filter(|member| !member.learner);
+    let is_healthy = |voter: &MemberStatus| voter.reachable && !voter.damaged;
+    QuorumStatus::of(voters.clone().map(is_healthy)).has_quorum()
+        && voters.any(|voter| voter.raft_id == status.raft_id && voter.damaged)
+}
+
+/// Returns whether the reachable voters that have not diverged are a quorum.
+fn has_quorum_without_diverged(checks: &Checks<'_>) -> bool {
+    let members = &checks.facts.raft_status().members;
+    let voters = members.iter().filter(|member| !member.learner);
+    let counted = voters.map(|voter| voter.reachable && !checks.facts.is_diverged(voter.raft_id));
+    QuorumStatus::of(counted).has_quorum()
+}
+
+/// Returns the cause of a missing leader, and the remedies.
+pub(super) fn no_leader(checks: &Checks<'_>) -> (Kind, String, Vec<ManagerRemedy>) {
+    use ManagerRemedy::{CheckLink, CompareStatuses, Recover, StartMissing};
+    let raft = checks.facts.raft_status();
+    if let Some(fix) = checks.obstacle_fix.clone().filter(|_| is_left_out(checks)) {
+        let cause = "this manager follows no leader, because its data is damaged";
+        return (Kind::ManagerCutOff, cause.to_owned(), fix);
+    }
+    let quorum = QuorumStatus::from(raft);
+    let mut voters = raft.members.iter().filter(|member| !member.learner);
+    if quorum.has_quorum()
+        && !has_quorum_without_diverged(checks)
+        && let Some(diverged) = voters
+            .clone()
+            .find(|voter| voter.reachable && voter.diverged)
+    {
+        let cause = format!(
+            "the managers have not elected a leader, and {}, which may have the latest writes, \
+             cannot lead because its data differs: {quorum}",
+            diverged.name
+        );
+        let addr = diverged.addr.clone();
+        let fix = vec![StartMissing, ManagerRemedy::RecoverDiverged { addr }];
+        return (
+            Kind::QuorumLost,
+            cause,
+            checks.obstacle_fix.clone().unwrap_or(fix),
+        );
+    }
+
+    // Managers that are only silent may have a leader of their own, beyond a broken link.
+    let may_have_leader = checks.obstacle_fix.is_none()
+        && QuorumStatus::of(voters.clone().map(|voter| !voter.stopped)).has_quorum();
+    let (kind, cause, mut fix) = if may_have_leader && voters.any(is_silent) {
+        (
+            Kind::ManagerCutOff,
+            "this manager reaches no leader, and may be cut off",
+            vec![CheckLink],
+        )
+    } else if quorum.has_quorum() {
+        (
+            Kind::QuorumLost,
+            "the managers have not elected a leader",
+            vec![CompareStatuses],
+        )
+    } else {
+        (Kind::QuorumLost, "the managers have no quorum", Vec::new())
+    };
+    if !quorum.has_quorum() {
+        fix.extend([StartMissing, Recover]);
+    }
+    let fix = checks.obstacle_fix.clone().unwrap_or(fix);
+    (kind, format!("{cause}: {quorum}"), fix)
+}
+
+pub(super) fn check_quorum(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    let raft = facts.raft_status();
+    let quorum = QuorumStatus::from(raft);
+    let is_electing = quorum.has_quorum() && raft.leaderless_seconds <= LEADERLESS_SECS_MAX;
+    let has_leader = facts.managers().any(|it| it.status.leader_raft_id != 0);
+    if quorum.voters > 0 && !has_leader && !is_electing {
+        let (kind, message, fix) = no_leader(checks);
+        checks.add(kind, Critical, CLUSTER, message, fix);
+    }
+}
+
+/// Returns whether `member`, from the status of one manager, is silent to that manager but is
+/// known to run.
+fn is_beyond_broken_link(checks: &Checks<'_>, member: &MemberStatus) -> bool {
+    let mut views = checks.facts.managers().flat_map(|it| &it.status.members);
+    is_silent(member) && views.any(|view| view.raft_id == member.raft_id && view.reachable)
+}
+
+pub(super) fn check_links(checks: &mut Checks<'_>, status: &StatusResponse) {
+    let from = checks.facts.node_name(&status.node_id);
+    for member in &status.members {
+        if is_beyond_broken_link(checks, member) {
+            let (name, addr) = (&member.name, &member.addr);
+            let message =
+                format!("manager {from} cannot reach manager {name} at {addr}, which is running");
+            checks.add(
+                Kind::LinkBroken,
+                Warning,
+                name,
+                message,
+                [ManagerRemedy::CheckLink],
+            );
+        }
+    }
+}
+
+pub(super) fn check_elections(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    let counts = facts.managers().map(|it| it.status.recent_elections);
+    let count = counts.max().unwrap_or(0) as usize;
+    if count <= facts.raft_status().members.len() + EXTRA_ELECTIONS_MAX {
+        return;
+    }
+    let fsyncs = facts.managers().map(|Manager { status, .. }| {
+        let name = facts.node_name(&status.node_id);
+        match status.slowest_recent_fsync_ms {
+            0 => format!("unknown on {name}"),
+            ms => format!("{ms} ms on {name}"),
+        }
+    });
+    let message = format!(
+        "the managers have elected {count} leaders in {RECENT_MINUTES} minutes; the slowest \
+         fsync was {}",
+        Vec::from_iter(fsyncs).join(", ")
+    );
+    let fix = [
+        ManagerRemedy::FindCauseOfElections,
+        ManagerRemedy::LengthenTick,
+    ];
+    checks.add(Kind::FrequentElections, Warning, CLUSTER, message, fix);
+}
+
+pub(super) fn check_member(checks: &mut Checks<'_>, member: &MemberStatus) {
+    let (raft, name, addr) = (checks.facts.raft_status(), &member.name, &member.addr);
+    let manager = format!("manager {name} at {addr}");
+    let is_other_side = raft.split_brain.iter().any(|peer| peer.addr == *addr);
+    match member.fault() {
+        Fault::None if member.reachable || member.learner || is_other_side => {}
+        Fault::None if is_beyond_broken_link(checks, member) => {}
+        Fault::None => {
+            let (unit, cli) = if member.engine {
+                ("docker", "docker swarm")
+            } else {
+                ("swarmd", "swarmctl")
+            };
+            let mut fix = vec![Remedy::from(if raft.autolock {
+                ManagerRemedy::StartAndUnlock { unit, cli }
+            } else {
+                ManagerRemedy::Start { unit }
+            })];
+            if raft.leader_raft_id != 0 {
+                let id = member.host_id.clone();
+                fix.push(Remedy::DemoteNode { id });
+            }
+            let message = format!("{manager} is unreachable");
+            checks.add(Kind::ManagerUnreachable, Warning, name, message, fix);
+        }
+        Fault::Locked => {
+            let message = format!("{manager} is locked");
+            let fix = vec![ManagerRemedy::UnlockPeer { addr: addr.clone() }];
+            checks.add_obstacle(Kind::PeerLocked, Warning, name, message, fix);
+        }
+        Fault::DiskFull => {
+            let message = format!("{manager} is waiting for disk space");
+            let fix = vec![ManagerRemedy::FreeSpace {
+                manager: addr.clone(),
+            }];
+            checks.add_obstacle(Kind::DiskFull, Warning, name, message, fix);
+        }
+        // `check_consistency` reports this member.
+        Fault::Storage if member.diverged => {}
+        Fault::Storage => {
+            let message = format!("{manager}: {}", member.storage_error);
+            let fix = if let Some(dir) = &member.damaged_dir {
+                ManagerRemedy::RejoinIfLasting {
+                    addr: addr.clone(),
+                    rejoin: Rejoin {
+                        state_dir: dir.into(),
+                        ..checks.rejoin(None)
+                    },
+                }
+            } else {
+                ManagerRemedy::Repair { addr: addr.clone() }
+            };
+            checks.add_obstacle(Kind::StorageFault, Warning, name, message, vec![fix]);
+        }
+        Fault::Untrusted => report_untrusted(checks, name, &manager, addr),
+    }
+}
+
+pub(super) fn report_untrusted(checks: &mut Checks<'_>, subject: &str, manager: &str, addr: &str) {
+    let message = format!(
+        "{manager} is running, but TLS fails because a certificate has expired or predates a \
+         root CA rotation"
+    );
+    let fix = vec![ManagerRemedy::CompareStatusWith { addr: addr.into() }];
+    checks.add_obstacle(Kind::Untrusted, Warning, subject, message, fix);
+}
+
+/// Reports a demotion that waits because the remaining managers would have no quorum.
+pub(super) fn check_demotion(checks: &mut Checks<'_>, member: &MemberStatus) {
+    let (raft, name, id) = (checks.facts.raft_status(), &member.name, &member.host_id);
+    // Without a leader, the lost quorum is the problem to report.
+    let Some(seconds) = member.demotion_seconds.filter(|_| raft.leader_raft_id != 0) else {
+        return;
+    };
+    let voters = raft.members.iter().filter(|member| !member.learner);
+    let voters = voters.map(|voter| Voter {
+        raft_id: voter.raft_id,
+        reachable: voter.reachable,
+        faulty: voter.fault() == Fault::Storage,
+    });
+    let (cause, action) = match check_removal(voters, member.raft_id) {
+        Err(shortage) => (shortage.to_string(), ManagerRemedy::AddVoters),
+        // The leader's check is stricter: it counts only the voters that have caught up.
+        Ok(()) if seconds > DEMOTION_SECS_MAX => (
+            "a remaining manager is still catching up, or has not verified its data".into(),
+            ManagerRemedy::AwaitCatchUp,
+        ),
+        Ok(()) => return,
+    };
+    let message = format!("demotion of manager {name} is deferred: {cause}");
+    let fix = [action.into(), Remedy::CancelDemotion { id: id.clone() }];
+    checks.add(Kind::DemotionDeferred, Warning, name, message, fix);
+}
+
+pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) {
+    let (raft, name) = (checks.facts.raft_status(), &member.name);
+    if member.reachable && !member.learner && member.stalled {
+        let voters = raft.members.iter().filter(|member| !member.learner);
+        let storing = QuorumStatus::of(voters.map(|voter| voter.reachable && !voter.stalled));
+        let severity = critical_if(!storing.has_quorum());
+        let message = format!("manager {name} responds, but stores no new log entries");
+        let fix = [ManagerRemedy::CheckFollower];
+        checks.add(Kind::FollowerLag, severity, name, message, fix);
+    }
+    if member.reachable && member.lossy_link {
+        let message = format!(
+            "manager {name} stepped down as leader, because its large messages do not reach \
+             the other managers"
+        );
+        let fix = [ManagerRemedy::CheckMtu];
+        checks.add(Kind::LossyLink, Warning, name, message, fix);
+    }
+
+    // A member's tick is 0 until it has been contacted. Releases differ in their default.
+    let tick = member.raft_tick_ms;
+    if let Some(own) = raft.members.iter().find(|own| own.raft_id == raft.raft_id)
+        && ![0, own.raft_tick_ms].contains(&tick)
+        && member.version == own.version
+    {
+        let message = format!(
+            "raft ticks differ: {tick} ms on {name}, {} ms on {}",
+            own.raft_tick_ms, own.name
+        );
+        let fix = [ManagerRemedy::AlignTicks];
+        checks.add(Kind::TicksDiffer, Warning, name, message, fix);
+    }
+}
+
+pub(super) fn check_consistency(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    if !facts.states_differ() {
+        return;
+    }
+
+    let diverged: Vec<&MemberStatus> = facts
+        .raft_status()
+        .members
+        .iter()
+        .filter(|member| facts.is_diverged(member.raft_id))
+        .collect();
+    let Some(first) = diverged.first() else {
+        let message = "the managers hold different data: no majority agrees";
+        let fix = [ManagerRemedy::CompareBackups];
+        checks.add(Kind::StateDiverged, Critical, CLUSTER, message, fix);
+        return;
+    };
+
+    // A manager that rejoins gives up its vote, so the others must be a quorum without it.
+    let mut fix = Vec::new();
+    if !has_quorum_without_diverged(checks) {
+        fix.push(ManagerRemedy::AddVoters);
+    }
+    let mut rejoin = checks.rejoin(None);
+    if let Some(dir) = &first.damaged_dir {
+        rejoin.state_dir = dir.into();
+    }
+    fix.push(ManagerRemedy::RejoinDiverged { rejoin });
+
+    let names: Vec<&str> = diverged.iter().map(|member| member.name.as_str()).collect();
+    let message = format!(
+        "the managers hold different data: the majority differs from {}",
+        names.join(", ")
+    );
+    checks.add(Kind::StateDiverged, Critical, CLUSTER, message, fix);
+}
+
+/// Returns whether a voter is unreachable for no known reason.
+fn is_silent(member: &MemberStatus) -> bool {
+    !member.reachable && !member.stopped && !member.learner && member.fault() == Fault::None
+}

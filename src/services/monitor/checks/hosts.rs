@@ -1,0 +1,190 @@
+//! Checks of each manager's own host: its disk, Engine, plugins, receivers and certificates.
+
+use super::{CLUSTER, Checks, DAY, critical_if, format_duration};
+use crate::api::admin::{StatusResponse, Validity};
+use crate::api::findings::Severity::{self, Critical, Note, Warning};
+use crate::services::model::remedy::{ManagerRemedy, Remedy};
+use crate::services::monitor::facts::Manager;
+use crate::services::monitor::kinds::Kind;
+
+const DISK_WARNING_BYTES: u64 = 1 << 30;
+/// Backups fail below this much free space. New objects are refused below 96 MiB.
+const DISK_CRITICAL_BYTES: u64 = 256 << 20;
+/// A certificate is reported once less than this share of its lifetime is left. A healthy node
+/// renews before it falls below 20%.
+const CERTIFICATE_LEFT_PERCENT: i64 = 15;
+/// Maximum advance notice of an expiry, which matters for long-lived certificates such as the root.
+const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
+
+pub(super) fn check_manager(checks: &mut Checks<'_>, status: &StatusResponse) {
+    let name = checks.facts.node_name(&status.node_id);
+    if status.locked {
+        let message = "this manager is locked and takes no part in the cluster";
+        let fix = [ManagerRemedy::Unlock];
+        checks.add(Kind::ManagerLocked, Critical, name, message, fix);
+    }
+    for part in &status.unhealthy {
+        let message = format!("manager {name}: {}: {}", part.name, part.reason);
+        let fix = [ManagerRemedy::Restart];
+        checks.add(Kind::ComponentStalled, Critical, name, message, fix);
+    }
+    if !status.log_repair.is_empty() {
+        let repair = &status.log_repair;
+        let message = format!("manager {name}: {repair}; that entry was already applied");
+        let fix = [ManagerRemedy::CheckDisk];
+        checks.add(Kind::LogRepaired, Warning, name, message, fix);
+    }
+}
+
+pub(super) fn check_store(checks: &mut Checks<'_>) {
+    if let Some(error) = &checks.facts.store_error {
+        let message = format!("cannot read this manager's store: {error}");
+        let fix = [ManagerRemedy::Verify];
+        let id = &checks.facts.local.status.host_id;
+        checks.add(Kind::StoreUnreadable, Critical, id, message, fix);
+    }
+}
+
+pub(super) fn check_disk(checks: &mut Checks<'_>, manager: &Manager) {
+    let name = checks.facts.node_name(&manager.status.node_id);
+    if let Some(free) = manager
+        .disk_free_bytes
+        .filter(|free| *free < DISK_WARNING_BYTES)
+    {
+        let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
+        let severity = critical_if(free < DISK_CRITICAL_BYTES);
+        let fix = [ManagerRemedy::FreeSpace {
+            manager: name.into(),
+        }];
+        checks.add(Kind::LowDisk, severity, name, message, fix);
+    }
+}
+
+pub(super) fn check_host(checks: &mut Checks<'_>, manager: &Manager) {
+    let name = checks.facts.node_name(&manager.status.node_id);
+    let error = &manager.host.pairing_error;
+    if !error.is_empty() {
+        let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
+        let fix = match manager.host.pairing_command.clone() {
+            Some(command) => [ManagerRemedy::RepairEngine { command }],
+            None => [ManagerRemedy::RepairPairing],
+        };
+        checks.add(Kind::PairingFailed, Critical, name, message, fix);
+    }
+    if !manager.host.bypassed_plugins.is_empty() {
+        let plugins = manager.host.bypassed_plugins.join(", ");
+        let message = format!(
+            "swarm commands on {name} bypass the authorization plugins of its Engine: {plugins}"
+        );
+        let fix = [ManagerRemedy::UseRoles];
+        checks.add(Kind::PluginBypassed, Warning, name, message, fix);
+    }
+    for container in &manager.host.stale_mounts {
+        let message = format!("container {container} on {name} mounts a former Docker socket");
+        let fix = [Remedy::RemountSocket {
+            container: container.clone(),
+        }];
+        checks.add(Kind::StaleSocket, Warning, name, message, fix);
+    }
+}
+
+pub(super) fn check_plugins(checks: &mut Checks<'_>, manager: &Manager) {
+    let name = checks.facts.node_name(&manager.status.node_id);
+    for (driver, cause) in &manager.missing_plugins {
+        let message = format!("manager {name} lacks a driver that it needs to lead: {cause}");
+        let fix = [ManagerRemedy::InstallPlugin {
+            driver: driver.clone(),
+        }];
+        checks.add(Kind::PluginMissing, Warning, name, message, fix);
+    }
+}
+
+pub(super) fn check_notifications(checks: &mut Checks<'_>, manager: &Manager) {
+    let name = checks.facts.node_name(&manager.status.node_id);
+    let (cause, action) = match &manager.notify {
+        Some(notify) if !notify.errors.is_empty() => {
+            (notify.errors.join("; "), ManagerRemedy::RepairReceiver)
+        }
+        None if checks.facts.managers().any(|other| other.notify.is_some()) => (
+            "only other managers have a receiver".to_owned(),
+            ManagerRemedy::AddReceiver,
+        ),
+        _ => return,
+    };
+    let message = format!("manager {name} cannot send notifications: {cause}");
+    checks.add(Kind::NotifyFailed, Warning, name, message, [action]);
+}
+
+pub(super) fn check_root_passphrase(checks: &mut Checks<'_>, manager: &Manager) {
+    if !manager.lacks_root_passphrase {
+        return;
+    }
+
+    let name = checks.facts.node_name(&manager.status.node_id);
+    let message = format!(
+        "manager {name} lacks the passphrase (KEK) of the root CA key; while it leads, no node \
+         can join or renew its certificate"
+    );
+    let severity = critical_if(manager.status.is_leader);
+    let fix = [ManagerRemedy::SetRootPassphrase];
+    checks.add(Kind::RootPassphraseMissing, severity, name, message, fix);
+}
+
+pub(super) fn check_certificates(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    for manager in facts.managers() {
+        if let Some((severity, expiry)) = expiry(manager.node_certificate, manager.now) {
+            let id = &manager.status.host_id;
+            let name = facts.node_name(&manager.status.node_id);
+            let message = format!("the certificate of manager {name} {expiry}");
+            let fix = [
+                Remedy::RenewCertificate { id: id.clone() },
+                ManagerRemedy::RenewOffline.into(),
+            ];
+            checks.add(Kind::CertificateExpiring, severity, name, message, fix);
+        }
+    }
+    if let Some((severity, expiry)) = expiry(facts.local.root_certificate, facts.local.now) {
+        let message = format!("the root CA certificate {expiry}");
+        let fix = [ManagerRemedy::RotateRoot];
+        checks.add(Kind::RootExpiring, severity, CLUSTER, message, fix);
+    }
+}
+
+pub(super) fn check_stale_address(checks: &mut Checks<'_>, manager: &Manager) {
+    let Some(stale) = &manager.host.stale_address else {
+        return;
+    };
+    let name = checks.facts.node_name(&manager.status.node_id);
+    let message = format!(
+        "host {name} advertises {}, which it no longer has, so overlay traffic from other \
+         nodes does not reach it",
+        stale.ip
+    );
+    let fix = match stale.engine_command.clone() {
+        Some(command) => [ManagerRemedy::RepairEngine { command }],
+        None => [ManagerRemedy::ChangeAddress],
+    };
+    let is_alone = checks.facts.workload.nodes.len() <= 1;
+    let severity = if is_alone { Note } else { Warning };
+    checks.add(Kind::AddressStale, severity, name, message, fix);
+}
+
+/// Returns the severity and a description if a certificate is overdue for renewal.
+fn expiry(validity: Option<Validity>, now: i64) -> Option<(Severity, String)> {
+    let Validity {
+        not_before,
+        not_after,
+    } = validity?;
+    let lifetime = not_after.saturating_sub(not_before);
+    let notice_secs = (lifetime / 100 * CERTIFICATE_LEFT_PERCENT).min(CERTIFICATE_NOTICE_SECS_MAX);
+    match not_after.saturating_sub(now) {
+        ..=0 => Some((Critical, "has expired".to_owned())),
+        secs_left if secs_left < notice_secs => Some((
+            // The last fifth of the notice period is critical.
+            critical_if(secs_left < notice_secs / 5),
+            format!("expires in {}", format_duration(secs_left)),
+        )),
+        _ => None,
+    }
+}

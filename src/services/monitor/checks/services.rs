@@ -1,0 +1,313 @@
+//! Checks of each service: its waiting and failing tasks, data, updates and schedule.
+
+use super::{Checks, MINUTE, critical_if, format_duration};
+use crate::api::admin::RestorePhase;
+use crate::api::findings::Severity::{Critical, Note, Warning};
+use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::release;
+use crate::api::task::has_failed;
+use crate::api::time::{self, rfc3339_secs};
+use crate::api::types::TaskState;
+use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::facts::Lack;
+use crate::services::model::remedy::{Remedy, Report, Retry, TaskRemedy};
+use crate::services::model::rollout::policy::Policy;
+use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
+use crate::services::model::wait::Cause;
+use crate::services::model::workload::{Phase, Workload, phase_message};
+use crate::services::monitor::kinds::Kind;
+use crate::services::monitor::workload::ServiceFacts;
+
+/// Time after a service update during which replicas may have no task, or their tasks no node.
+const PENDING_SECS_MAX: i64 = 30;
+/// Time beyond its delay for which an update may leave old replicas without making progress.
+const UPDATE_IDLE_SECS_MAX: i64 = 10 * 60;
+/// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
+const PERIODIC_DELAY_SECS: i64 = MINUTE;
+
+/// Runs the checks of each service.
+pub(super) fn check_services(checks: &mut Checks<'_>) {
+    // During a restore no loop acts on the services, so the usual remedies would mislead.
+    let workload = &checks.facts.workload;
+    if workload.restore.phase() != RestorePhase::Running {
+        return;
+    }
+
+    for service in workload.services.values() {
+        check_waits(checks, service);
+        check_data(checks, service);
+        check_failures(checks, service);
+        check_rollout(checks, service);
+        check_schedule(checks, service);
+        check_dependencies(checks, service);
+    }
+}
+
+fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {
+    let name = service.name();
+    for (slot, diagnosis) in &service.data.left {
+        let message = format!("task {name}.{slot} {}", diagnosis.text);
+        let fix = diagnosis.remedies.clone();
+        let severity = if service.is_meant_to_move() {
+            Note
+        } else {
+            Critical
+        };
+        checks.add(Kind::VolumeLeftBehind, severity, name, message, fix);
+    }
+    if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
+        let message = format!("service {name} {text}");
+        checks.add(Kind::VolumeMissed, Warning, name, message, remedies.clone());
+    }
+    // A release command needs that order, and rules out the remedy.
+    if let Some(overlap) = service.data.overlap
+        && release::command(service.service.spec()).is_none()
+    {
+        let message = format!(
+            "service {name} {overlap}, so two tasks will share its volume, which \
+             corrupts a database"
+        );
+        let fix = [Remedy::Require {
+            service: name.into(),
+        }];
+        checks.add(Kind::VolumeShared, Warning, name, message, fix);
+    }
+}
+
+fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
+    let name = service.name();
+    // A task that was rejected, as for a missing image, never ran and has no logs.
+    let last_state = service
+        .scan
+        .last_exit
+        .as_ref()
+        .map(|task| task.status().state());
+    let was_rejected = last_state == Some(TaskState::Rejected);
+    let report = if was_rejected {
+        Report::Explain
+    } else {
+        Report::Logs
+    };
+    let (scan, object) = (&service.scan, &service.service);
+    let delay = object.spec().task().restart().delay;
+    let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS)
+        && !scan.last_exit.as_deref().is_some_and(has_failed);
+    if let Some((task, failures)) = &scan.restarting
+        && failures.count >= CRASH_LOOP_FAILURES
+        && !is_periodic
+        // A task that runs may crash again, but can no longer be rejected.
+        && !(was_rejected && task.status().state() == TaskState::Running)
+    {
+        let is_running = task.status().state() == TaskState::Running;
+        let (task, count) = (short_task_name(task), failures.count);
+        let message = if was_rejected {
+            format!("a new task for {task} has failed to start {count} times in a row")
+        } else {
+            format!("task {task} has failed {count} times in a row")
+        };
+        let mut fix = Vec::from(investigate(name, report, Retry::Correct));
+        // Outside an update, and while other replicas run, the spec is unlikely to be at fault.
+        let is_local = !was_rejected
+            && service.rollout().is_none()
+            && service.progress.running > u64::from(is_running);
+        if let Some(volume) = service.data.untied_volume.clone().filter(|_| is_local) {
+            fix.insert(0, Remedy::Task(TaskRemedy::ReturnToVolume { volume }));
+        }
+        let finding = checks.add(Kind::CrashLoop, Warning, name, message, fix);
+        finding.task_error = failures.error.clone();
+    }
+    let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
+    let failed = scan
+        .abandoned
+        .as_deref()
+        .filter(|task| !failures::seems_finished(task));
+    if (failed.is_some() || service.has_lost_replica())
+        && time::elapsed_secs(updated_at, checks.facts.workload.now) > PENDING_SECS_MAX
+    {
+        let tasks = format_task_count(service.progress.unfilled());
+        let message = format!("{tasks} of service {name} will not be restarted");
+        let fix = investigate(name, report, Retry::Restart);
+        let finding = checks.add(Kind::RestartsExhausted, Warning, name, message, fix);
+        finding.task_error = failed.map(failures::cause).unwrap_or_default();
+    }
+}
+
+fn check_schedule(checks: &mut Checks<'_>, service: &ServiceFacts) {
+    let (name, state) = (service.name(), &service.schedule);
+    let fix = |report| investigate(name, report, Retry::Run);
+    if !state.failure.is_empty() {
+        let message = format!("the last run of job {name} failed");
+        let finding = checks.add(Kind::JobFailed, Warning, name, message, fix(Report::Logs));
+        finding.task_error = state.failure.clone();
+    }
+    if state.missed != 0 {
+        let message = format!(
+            "job {name} missed its run of {}: an earlier run had not ended, or there was no \
+             leader",
+            rfc3339_secs(state.missed)
+        );
+        checks.add(Kind::JobMissed, Warning, name, message, fix(Report::Ps));
+    }
+    let now = time::from_unix(checks.facts.workload.now);
+    if time::is_future(time::from_unix(state.served), now)
+        && service.next_run.is_some_and(|next| next <= state.served)
+    {
+        let message = format!(
+            "job {name} skips its scheduled runs up to {}: the clock had reached that time, \
+             and was then set back",
+            rfc3339_secs(state.served)
+        );
+        let fix = [Remedy::ResumeSchedule {
+            service: name.into(),
+        }];
+        checks.add(Kind::JobWaiting, Warning, name, message, fix);
+    }
+}
+
+fn check_dependencies(checks: &mut Checks<'_>, service: &ServiceFacts) {
+    let name = service.name();
+    for ignored in &service.ignored_dependencies {
+        let message = format!("service {name} {ignored}");
+        let fix = [Remedy::Task(TaskRemedy::RemoveDependency)];
+        checks.add(Kind::DependencyIgnored, Warning, name, message, fix);
+    }
+}
+
+fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
+    for (count, wait) in service.overdue_waits() {
+        let mut subject = service.name().to_owned();
+        let kind = match &wait.cause {
+            Cause::Home(..) | Cause::NoHome(_) | Cause::AwaitedVolume(_) | Cause::SilentHome(_) => {
+                Kind::VolumeUnavailable
+            }
+            Cause::ClusterVolume { .. } => Kind::ClusterVolumeUnavailable,
+            Cause::Allocation(Some(Lack::FreeAddress)) => Kind::SubnetExhausted,
+            _ if wait.pending_reason().is_some() => Kind::TasksPending,
+            // Without a leader, the nodes' reports are not stored.
+            _ if checks.facts.raft_status().leader_raft_id == 0 => continue,
+            Cause::Dependency(_) => Kind::DependencyAwaited,
+            Cause::Acceptance(node) => {
+                subject = node_display_name(node);
+                Kind::NodeStuck
+            }
+            _ => Kind::TaskStuck,
+        };
+        let mut message = wait.describe(*count);
+        if !wait.is_for_data() {
+            message += &format!(
+                "; it has waited {}",
+                format_duration(wait.age.as_secs() as i64)
+            );
+        }
+        let severity = critical_if(wait.is_critical());
+        let finding = checks.add(kind, severity, &subject, message, wait.remedies.clone());
+        if kind == Kind::TaskStuck {
+            finding.task_error = failures::cause(&wait.task);
+        }
+    }
+}
+
+fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
+    if service.rollout().is_none() && service.earlier.is_none() {
+        return;
+    }
+    let (name, state) = (service.name(), Phase::of(&service.service));
+    // A time in the future hides all progress since, so it must not count as old.
+    let idle_secs = service
+        .earlier
+        .as_ref()
+        .map_or(0, |it| checks.facts.workload.now - it.progressed_at);
+    let delay_secs = Policy::of(&service.service, /* slots */ 1).delay.as_secs() as i64;
+    let is_held = Workload::of(&service.service).hold.is_some();
+    let (kind, remedy) = match state {
+        Phase::RollingBack | Phase::RollbackPaused | Phase::RolledBack => (
+            "rollback",
+            Remedy::Update {
+                service: name.into(),
+            },
+        ),
+        _ => (
+            "update",
+            Remedy::RollBack {
+                service: name.into(),
+            },
+        ),
+    };
+    let overdue = service
+        .overdue_waits()
+        .filter(|(_, wait)| !wait.is_for_command())
+        .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
+        .find(|(_, age)| *age > PENDING_SECS_MAX);
+    let has_command_failed = is_held && state.is_paused();
+    let cause = match (state, overdue) {
+        _ if has_command_failed => "is paused because its release command failed".to_owned(),
+        (Phase::Paused | Phase::RollbackPaused, _) => "is paused after a failure".to_owned(),
+        (Phase::Completed | Phase::RolledBack | Phase::Unchanged, _) => "has ended".to_owned(),
+        (_, Some((task, age))) => {
+            let age = format_duration(age);
+            format!(
+                "has waited {age} for task {} to start",
+                short_task_name(task)
+            )
+        }
+        (_, None) if idle_secs - delay_secs >= UPDATE_IDLE_SECS_MAX => {
+            format!("has made no progress for {}", format_duration(idle_secs))
+        }
+        (_, None) => return,
+    };
+    let mut message = format!("the {kind} of service {name} {cause}");
+    message.extend(service.earlier.iter().map(|it| format!("; still {it}")));
+    let mut fix = if has_command_failed {
+        let job = release::job_name(name);
+        Vec::from(investigate(&job, Report::Logs, Retry::Deploy))
+    } else if has_given_up(service) {
+        Vec::from(investigate(name, Report::Ps, Retry::Restart))
+    } else {
+        vec![Remedy::Explain {
+            service: name.into(),
+        }]
+    };
+    if let (Remedy::RollBack { .. }, Some(secret)) = (&remedy, &service.revoked_secret) {
+        message += &format!("; a rollback would bring back the removed secret {secret}");
+        fix.push(Remedy::Update {
+            service: name.into(),
+        });
+    } else if !is_held || service.service.previous_spec.is_some() {
+        // A new service can be held, and has nothing to roll back to.
+        fix.push(remedy);
+    }
+    let finding = checks.add(Kind::UpdateBlocked, Warning, name, message, fix);
+    if has_command_failed {
+        // A command that never started, as with a mistyped image, has no log.
+        finding.task_error = phase_message(&service.service).to_owned();
+    } else if let Some(task) = &service.scan.last_exit
+        && state.is_paused()
+    {
+        finding.task_error = failures::cause(task);
+    }
+}
+
+/// Returns true if an update has ended after a failure, and nothing tries to finish it.
+///
+/// After an update has tolerated a failure, only the restart policy tries again. Once that has given
+/// up, removing the cause is not enough. A paused node, in contrast, only has to be activated.
+fn has_given_up(service: &ServiceFacts) -> bool {
+    let scan = &service.scan;
+    let phase = Phase::of(&service.service);
+    let has_ended = matches!(phase, Phase::Completed | Phase::RolledBack);
+    let is_still_trying = scan.is_advancing || scan.blocked.is_some();
+    has_ended && scan.last_exit.is_some() && !is_still_trying && scan.paused_nodes.is_empty()
+}
+
+fn investigate(service: &str, with: Report, then: Retry) -> [Remedy; 1] {
+    let service = service.to_owned();
+    [Remedy::Investigate {
+        service,
+        with,
+        then,
+    }]
+}
+
+fn format_task_count(count: u64) -> String {
+    format!("{count} task{}", if count == 1 { "" } else { "s" })
+}

@@ -1,0 +1,171 @@
+//! Checks for settings of services that are risky, or that some manager would ignore.
+
+use super::{CLUSTER, Checks, FINDINGS_PER_CHECK_MAX};
+use crate::api::findings::Severity::{Note, Warning};
+use crate::api::labels::{MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL};
+use crate::api::task::replicas;
+use crate::api::{release, stack};
+use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
+use crate::services::model::budget;
+use crate::services::model::remedy::{ManagerRemedy, Remedy, TaskRemedy};
+use crate::services::model::variables;
+use crate::services::monitor::kinds::Kind;
+use crate::services::monitor::workload::ServiceFacts;
+
+/// Reports the managers that, as the leader, would not keep tasks with their data.
+pub(super) fn check_engine_managers(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    let mut services = facts.workload.services.values();
+    if !services.any(|service| service.data.is_stateful) {
+        return;
+    }
+    for member in facts.raft_status().members.iter().filter(|it| it.engine) {
+        let fix = [ManagerRemedy::FinishMigration];
+        let name = &member.name;
+        let message = format!(
+            "if manager {name} leads, a task may start without its data or beside its predecessor"
+        );
+        checks.add(Kind::EngineManager, Warning, name, message, fix);
+    }
+}
+
+/// Reports the managers that would ignore labels in use. Those are refused while there is such
+/// a manager, but it can join later.
+pub(super) fn check_ignored_labels(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    let names = format_names(facts.workload.services.values().filter(|it| {
+        let spec = it.service.spec();
+        stack::is_stopped(spec)
+            || stack::has_dependencies(spec)
+            || budget::limit(&it.service).is_some()
+            || release::command(spec).is_some()
+    }));
+    if names.is_empty() {
+        return;
+    }
+    for member in facts.raft_status().members.iter().filter(|it| it.engine) {
+        let fix = [ManagerRemedy::FinishMigration];
+        let name = &member.name;
+        let message = format!(
+            "if manager {name} leads, it ignores the release command, start order, stop or \
+             disruption budget of these services: {names}"
+        );
+        checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
+    }
+}
+
+/// Reports the stateful services that leave it to the cluster whether they wait for their data.
+pub(super) fn check_defaults(checks: &mut Checks<'_>) {
+    let services = checks.facts.workload.services.values();
+    let names = format_names(services.clone().filter(|it| it.data.is_unprotected));
+    if !names.is_empty() {
+        let message =
+            format!("these services start on an empty volume if their node is down: {names}");
+        let fix = [Remedy::RequireByDefault];
+        checks.add(Kind::VolumeUnprotected, Warning, CLUSTER, message, fix);
+    }
+    let names = format_names(services.filter(|it| it.data.waits_by_default));
+    if !names.is_empty() {
+        let message =
+            format!("these services stay down while the node with their volume is: {names}");
+        let fix = [Remedy::ChooseAffinity];
+        checks.add(Kind::VolumeUnlabelled, Note, CLUSTER, message, fix);
+    }
+}
+
+/// Reports each manager that is too old for the variables of a service, or else for a label in
+/// use, with the oldest such label.
+pub(super) fn check_new_labels(checks: &mut Checks<'_>) {
+    let facts = checks.facts;
+    let labels = [
+        (MAX_UNAVAILABLE_LABEL, FEATURE_LEVEL_BUDGET),
+        (PULL_FIRST_LABEL, FEATURE_LEVEL_PULL_FIRST),
+    ];
+    for member in &facts.raft_status().members {
+        if member.feature_level != 0
+            && let Some(syntax) = variables::Syntax::unknown_at(member.feature_level)
+        {
+            let services = facts.workload.services.values();
+            let names = format_names(services.filter(|it| syntax.is_used_by(&it.service)));
+            if !names.is_empty() {
+                let name = &member.name;
+                let message = format!(
+                    "if manager {name} leads, no task starts that has {syntax} in a variable, \
+                     as in: {names}"
+                );
+                let fix = [ManagerRemedy::Upgrade];
+                checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
+                continue;
+            }
+        }
+        for (label, level) in labels {
+            // The level is 0 until a manager has been reached.
+            if !(1..level).contains(&member.feature_level) {
+                continue;
+            }
+            let names = format_names(
+                facts
+                    .workload
+                    .services
+                    .values()
+                    .filter(|it| it.service.spec().annotations().labels.contains_key(label)),
+            );
+            if !names.is_empty() {
+                let name = &member.name;
+                let message =
+                    format!("if manager {name} leads, it ignores the label {label} of: {names}");
+                let fix = [ManagerRemedy::Upgrade];
+                checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
+                break;
+            }
+        }
+    }
+}
+
+/// Reports the services that lack a disruption budget, or whose budget has no effect.
+pub(super) fn check_budgets(checks: &mut Checks<'_>) {
+    let services = checks.facts.workload.services.values();
+    let names = format_names(services.filter(|it| it.has_ineffective_budget));
+    if !names.is_empty() {
+        let message = format!(
+            "the label {MAX_UNAVAILABLE_LABEL} counts no other service, and allows all \
+             replicas to stop at once of: {names}"
+        );
+        let fix = [Remedy::Task(TaskRemedy::MergeMembers)];
+        checks.add(Kind::BudgetIneffective, Note, CLUSTER, message, fix);
+    }
+    let names = format_names(checks.facts.workload.services.values().filter(|it| {
+        it.data.is_stateful && replicas(&it.service) > 1 && budget::limit(&it.service).is_none()
+    }));
+    if !names.is_empty() {
+        let message = format!("a deploy or drain may stop several replicas at once of: {names}");
+        let fix = [Remedy::Task(TaskRemedy::SetBudget)];
+        checks.add(Kind::BudgetMissing, Note, CLUSTER, message, fix);
+    }
+}
+
+pub(super) fn check_socket_mounts(checks: &mut Checks<'_>) {
+    let services = checks.facts.workload.services.values().filter(|facts| {
+        let mut mounts = facts.service.spec().task().container().mounts.iter();
+        mounts.any(|mount| mount.source.ends_with("/run/docker.sock"))
+    });
+    let names = format_names(services);
+    if !names.is_empty() {
+        let message = format!(
+            "these services mount the Docker socket, which makes them root even with :ro: \
+             {names}"
+        );
+        let fix = [ManagerRemedy::UseViewSocket];
+        checks.add(Kind::DockerSocket, Note, CLUSTER, message, fix);
+    }
+}
+
+/// Lists the names of services, up to a limit.
+fn format_names<'a>(services: impl Iterator<Item = &'a ServiceFacts>) -> String {
+    let mut names: Vec<&str> = services.map(ServiceFacts::name).collect();
+    names.sort_unstable();
+    if names.len() > FINDINGS_PER_CHECK_MAX {
+        names.splice(FINDINGS_PER_CHECK_MAX.., ["and others"]);
+    }
+    names.join(", ")
+}
