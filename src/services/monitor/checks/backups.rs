@@ -18,6 +18,7 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
     let Some(backups) = &manager.status.backups else {
         return;
     };
+
     let name = checks.facts.node_name(&manager.status.node_id);
     let fix = [ManagerRemedy::BackUp];
     if !backups.error.is_empty() {
@@ -27,12 +28,14 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         );
         checks.add(Kind::BackupFailed, Warning, name, message, fix.clone());
     }
+
     if backups.pruned_for_space {
         let message =
             format!("manager {name} removed its oldest backups early to make room for a new one");
         let fix = [ManagerRemedy::FreeBackupSpace];
         checks.add(Kind::LowDisk, Warning, name, message, fix);
     }
+
     if !backups.mirror_error.is_empty() {
         let message = format!(
             "Docker's swarm directory on {name} lacks the newest backup: {}",
@@ -41,6 +44,7 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         let fix = [ManagerRemedy::RepairMirror];
         checks.add(Kind::BackupNotMirrored, Warning, name, message, fix);
     }
+
     if manager.status.autolock
         && let Some(path) = backups.unprotected.last()
     {
@@ -49,27 +53,34 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         let paths = backups.unprotected.iter().cloned().map(Quoted);
         let fix = [ManagerRemedy::ReplaceBackups {
             directory: Quoted(parent_of(Path::new(path)).display().to_string()),
-            paths: Vec::from_iter(paths.map(|path| path.to_string())).join(" "),
+            paths: paths
+                .map(|path| path.to_string())
+                .collect::<Vec<_>>()
+                .join(" "),
         }];
         checks.add(Kind::BackupUnprotected, Warning, name, message, fix);
     }
+
     // The remedy for a stale backup would save a state that the operator has not accepted yet,
     // or that is wrong.
     if backups.paused || checks.facts.is_diverged(manager.status.raft_id) {
         return;
     }
+
     if backups.outdated {
         let message = format!(
             "the last backup of manager {name} predates a rotation of the root CA or unlock key"
         );
         checks.add(Kind::BackupStale, Warning, name, message, fix.clone());
     }
+
     let interval = backups.interval_seconds as i64;
     let age = manager
         .backup_age_secs()
         .unwrap_or(manager.status.uptime_seconds as i64);
     if interval > 0 && age > interval.saturating_mul(2).max(10 * MINUTE) {
-        let (age, interval) = (format_duration(age), format_duration(interval));
+        let age = format_duration(age);
+        let interval = format_duration(interval);
         let message = format!("manager {name} has had no backup for {age} (due every {interval})");
         checks.add(Kind::BackupStale, Warning, name, message, fix);
     } else if let Some(age @ UNSAVED_SECS_MAX..) = manager.unsaved_age_secs()
@@ -81,34 +92,25 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
     }
 }
 
-/// Notes that the cluster would not outlive the hosts of its managers. One manager's backups
-/// are enough for that.
+/// Adds a note if the cluster would be lost with its managers' hosts. It is enough that one manager
+/// copies its backups elsewhere.
 pub(super) fn check_backup_settings(checks: &mut Checks<'_>) {
     let facts = checks.facts;
     // A locked manager does not report its settings.
     if facts.local.status.backups.is_none() {
         return;
     }
+
     let all = facts.managers().flat_map(|manager| &manager.status.backups);
-    let scheduled = Vec::from_iter(all.filter(|backups| backups.interval_seconds > 0));
+    let scheduled: Vec<_> = all.filter(|backups| backups.interval_seconds > 0).collect();
     if scheduled.is_empty() {
         let message = "scheduled backups are off";
-        checks.add(
-            Kind::BackupOff,
-            Note,
-            CLUSTER,
-            message,
-            [ManagerRemedy::ScheduleBackups],
-        );
+        let fix = [ManagerRemedy::ScheduleBackups];
+        checks.add(Kind::BackupOff, Note, CLUSTER, message, fix);
     } else if scheduled.iter().all(|backups| backups.stays_on_host) {
         let message = "backups stay on the managers' hosts, and would be lost with them";
-        checks.add(
-            Kind::BackupLocal,
-            Note,
-            CLUSTER,
-            message,
-            [ManagerRemedy::CopyBackups],
-        );
+        let fix = [ManagerRemedy::CopyBackups];
+        checks.add(Kind::BackupLocal, Note, CLUSTER, message, fix);
     }
 }
 
@@ -119,6 +121,7 @@ pub(super) fn check_restore(checks: &mut Checks<'_>) {
         checks.add(Kind::ClusterPaused, Critical, CLUSTER, PAUSED, fix);
         return;
     }
+
     for node in report.nodes.iter().filter(|node| !node.is_down) {
         let Some(state) = &node.state else { continue };
         let name = &node.name;
@@ -144,7 +147,10 @@ pub(super) fn check_restore(checks: &mut Checks<'_>) {
 
 pub(super) fn check_old_hosts(checks: &mut Checks<'_>) {
     let facts = checks.facts;
-    let callers = BTreeMap::from_iter(facts.managers().flat_map(|manager| &manager.old_hosts));
+    let callers: BTreeMap<_, _> = facts
+        .managers()
+        .flat_map(|manager| &manager.old_hosts)
+        .collect();
     for (node_id, addr) in callers {
         let node = facts.workload.nodes.get(node_id);
         let name = node.map_or(node_id, |node| &node.name);

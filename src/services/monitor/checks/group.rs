@@ -17,8 +17,8 @@ const EXTRA_ELECTIONS_MAX: usize = 1;
 /// normally takes less than a second.
 const DEMOTION_SECS_MAX: i64 = 5;
 
-/// Returns true if this manager's data is damaged, and the healthy others are a quorum. After a
-/// return to a VM snapshot, for example, it ignores the leader that they have.
+/// Returns true if this manager's data is damaged, and the healthy managers are a quorum. After a
+/// return to a VM snapshot, for example, this manager ignores the leader that the others have.
 pub(super) fn is_left_out(checks: &Checks<'_>) -> bool {
     let status = &checks.facts.local.status;
     let mut voters = status.members.iter().filter(|member| !member.learner);
@@ -38,11 +38,15 @@ fn has_quorum_without_diverged(checks: &Checks<'_>) -> bool {
 /// Returns the cause of a missing leader, and the remedies.
 pub(super) fn no_leader(checks: &Checks<'_>) -> (Kind, String, Vec<ManagerRemedy>) {
     use ManagerRemedy::{CheckLink, CompareStatuses, Recover, StartMissing};
+
     let raft = checks.facts.raft_status();
-    if let Some(fix) = checks.obstacle_fix.clone().filter(|_| is_left_out(checks)) {
+    if is_left_out(checks)
+        && let Some(fix) = checks.obstacle_fix.clone()
+    {
         let cause = "this manager follows no leader, because its data is damaged";
         return (Kind::ManagerCutOff, cause.to_owned(), fix);
     }
+
     let quorum = QuorumStatus::from(raft);
     let mut voters = raft.members.iter().filter(|member| !member.learner);
     if quorum.has_quorum()
@@ -83,6 +87,7 @@ pub(super) fn no_leader(checks: &Checks<'_>) -> (Kind, String, Vec<ManagerRemedy
     } else {
         (Kind::QuorumLost, "the managers have no quorum", Vec::new())
     };
+
     if !quorum.has_quorum() {
         fix.extend([StartMissing, Recover]);
     }
@@ -95,7 +100,9 @@ pub(super) fn check_quorum(checks: &mut Checks<'_>) {
     let raft = facts.raft_status();
     let quorum = QuorumStatus::from(raft);
     let is_electing = quorum.has_quorum() && raft.leaderless_seconds <= LEADERLESS_SECS_MAX;
-    let has_leader = facts.managers().any(|it| it.status.leader_raft_id != 0);
+    let has_leader = facts
+        .managers()
+        .any(|manager| manager.status.leader_raft_id != 0);
     if quorum.voters > 0 && !has_leader && !is_electing {
         let (kind, message, fix) = no_leader(checks);
         checks.add(kind, Critical, CLUSTER, message, fix);
@@ -105,7 +112,10 @@ pub(super) fn check_quorum(checks: &mut Checks<'_>) {
 /// Returns whether `member`, from the status of one manager, is silent to that manager but is
 /// known to run.
 fn is_beyond_broken_link(checks: &Checks<'_>, member: &MemberStatus) -> bool {
-    let mut views = checks.facts.managers().flat_map(|it| &it.status.members);
+    let mut views = checks
+        .facts
+        .managers()
+        .flat_map(|manager| &manager.status.members);
     is_silent(member) && views.any(|view| view.raft_id == member.raft_id && view.reachable)
 }
 
@@ -113,27 +123,25 @@ pub(super) fn check_links(checks: &mut Checks<'_>, status: &StatusResponse) {
     let from = checks.facts.node_name(&status.node_id);
     for member in &status.members {
         if is_beyond_broken_link(checks, member) {
-            let (name, addr) = (&member.name, &member.addr);
+            let MemberStatus { name, addr, .. } = member;
             let message =
                 format!("manager {from} cannot reach manager {name} at {addr}, which is running");
-            checks.add(
-                Kind::LinkBroken,
-                Warning,
-                name,
-                message,
-                [ManagerRemedy::CheckLink],
-            );
+            let fix = [ManagerRemedy::CheckLink];
+            checks.add(Kind::LinkBroken, Warning, name, message, fix);
         }
     }
 }
 
 pub(super) fn check_elections(checks: &mut Checks<'_>) {
     let facts = checks.facts;
-    let counts = facts.managers().map(|it| it.status.recent_elections);
+    let counts = facts
+        .managers()
+        .map(|manager| manager.status.recent_elections);
     let count = counts.max().unwrap_or(0) as usize;
     if count <= facts.raft_status().members.len() + EXTRA_ELECTIONS_MAX {
         return;
     }
+
     let fsyncs = facts.managers().map(|Manager { status, .. }| {
         let name = facts.node_name(&status.node_id);
         match status.slowest_recent_fsync_ms {
@@ -144,7 +152,7 @@ pub(super) fn check_elections(checks: &mut Checks<'_>) {
     let message = format!(
         "the managers have elected {count} leaders in {RECENT_MINUTES} minutes; the slowest \
          fsync was {}",
-        Vec::from_iter(fsyncs).join(", ")
+        fsyncs.collect::<Vec<_>>().join(", ")
     );
     let fix = [
         ManagerRemedy::FindCauseOfElections,
@@ -154,9 +162,11 @@ pub(super) fn check_elections(checks: &mut Checks<'_>) {
 }
 
 pub(super) fn check_member(checks: &mut Checks<'_>, member: &MemberStatus) {
-    let (raft, name, addr) = (checks.facts.raft_status(), &member.name, &member.addr);
+    let raft = checks.facts.raft_status();
+    let MemberStatus { name, addr, .. } = member;
     let manager = format!("manager {name} at {addr}");
     let is_other_side = raft.split_brain.iter().any(|peer| peer.addr == *addr);
+
     match member.fault() {
         Fault::None if member.reachable || member.learner || is_other_side => {}
         Fault::None if is_beyond_broken_link(checks, member) => {}
@@ -175,6 +185,7 @@ pub(super) fn check_member(checks: &mut Checks<'_>, member: &MemberStatus) {
                 let id = member.host_id.clone();
                 fix.push(Remedy::DemoteNode { id });
             }
+
             let message = format!("{manager} is unreachable");
             checks.add(Kind::ManagerUnreachable, Warning, name, message, fix);
         }
@@ -222,11 +233,16 @@ pub(super) fn report_untrusted(checks: &mut Checks<'_>, subject: &str, manager: 
 
 /// Reports a demotion that waits because the remaining managers would have no quorum.
 pub(super) fn check_demotion(checks: &mut Checks<'_>, member: &MemberStatus) {
-    let (raft, name, id) = (checks.facts.raft_status(), &member.name, &member.host_id);
-    // Without a leader, the lost quorum is the problem to report.
-    let Some(seconds) = member.demotion_seconds.filter(|_| raft.leader_raft_id != 0) else {
+    let Some(seconds) = member.demotion_seconds else {
         return;
     };
+
+    // Without a leader, the lost quorum is the problem to report.
+    let raft = checks.facts.raft_status();
+    if raft.leader_raft_id == 0 {
+        return;
+    }
+
     let voters = raft.members.iter().filter(|member| !member.learner);
     let voters = voters.map(|voter| Voter {
         raft_id: voter.raft_id,
@@ -242,13 +258,18 @@ pub(super) fn check_demotion(checks: &mut Checks<'_>, member: &MemberStatus) {
         ),
         Ok(()) => return,
     };
+
+    let name = &member.name;
+    let id = member.host_id.clone();
     let message = format!("demotion of manager {name} is deferred: {cause}");
-    let fix = [action.into(), Remedy::CancelDemotion { id: id.clone() }];
+    let fix = [action.into(), Remedy::CancelDemotion { id }];
     checks.add(Kind::DemotionDeferred, Warning, name, message, fix);
 }
 
 pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) {
-    let (raft, name) = (checks.facts.raft_status(), &member.name);
+    let raft = checks.facts.raft_status();
+    let name = &member.name;
+
     if member.reachable && !member.learner && member.stalled {
         let voters = raft.members.iter().filter(|member| !member.learner);
         let storing = QuorumStatus::of(voters.map(|voter| voter.reachable && !voter.stalled));
@@ -257,6 +278,7 @@ pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) 
         let fix = [ManagerRemedy::CheckFollower];
         checks.add(Kind::FollowerLag, severity, name, message, fix);
     }
+
     if member.reachable && member.lossy_link {
         let message = format!(
             "manager {name} stepped down as leader, because its large messages do not reach \
@@ -266,7 +288,8 @@ pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) 
         checks.add(Kind::LossyLink, Warning, name, message, fix);
     }
 
-    // A member's tick is 0 until it has been contacted. Releases differ in their default.
+    // A member's tick is 0 until it has been contacted. Versions differ in their default tick, so
+    // only managers of one version are compared.
     let tick = member.raft_tick_ms;
     if let Some(own) = raft.members.iter().find(|own| own.raft_id == raft.raft_id)
         && ![0, own.raft_tick_ms].contains(&tick)

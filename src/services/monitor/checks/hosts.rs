@@ -23,11 +23,13 @@ pub(super) fn check_manager(checks: &mut Checks<'_>, status: &StatusResponse) {
         let fix = [ManagerRemedy::Unlock];
         checks.add(Kind::ManagerLocked, Critical, name, message, fix);
     }
+
     for part in &status.unhealthy {
         let message = format!("manager {name}: {}: {}", part.name, part.reason);
         let fix = [ManagerRemedy::Restart];
         checks.add(Kind::ComponentStalled, Critical, name, message, fix);
     }
+
     if !status.log_repair.is_empty() {
         let repair = &status.log_repair;
         let message = format!("manager {name}: {repair}; that entry was already applied");
@@ -47,9 +49,8 @@ pub(super) fn check_store(checks: &mut Checks<'_>) {
 
 pub(super) fn check_disk(checks: &mut Checks<'_>, manager: &Manager) {
     let name = checks.facts.node_name(&manager.status.node_id);
-    if let Some(free) = manager
-        .disk_free_bytes
-        .filter(|free| *free < DISK_WARNING_BYTES)
+    if let Some(free) = manager.disk_free_bytes
+        && free < DISK_WARNING_BYTES
     {
         let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
         let severity = critical_if(free < DISK_CRITICAL_BYTES);
@@ -71,6 +72,7 @@ pub(super) fn check_host(checks: &mut Checks<'_>, manager: &Manager) {
         };
         checks.add(Kind::PairingFailed, Critical, name, message, fix);
     }
+
     if !manager.host.bypassed_plugins.is_empty() {
         let plugins = manager.host.bypassed_plugins.join(", ");
         let message = format!(
@@ -79,6 +81,7 @@ pub(super) fn check_host(checks: &mut Checks<'_>, manager: &Manager) {
         let fix = [ManagerRemedy::UseRoles];
         checks.add(Kind::PluginBypassed, Warning, name, message, fix);
     }
+
     for container in &manager.host.stale_mounts {
         let message = format!("container {container} on {name} mounts a former Docker socket");
         let fix = [Remedy::RemountSocket {
@@ -111,6 +114,7 @@ pub(super) fn check_notifications(checks: &mut Checks<'_>, manager: &Manager) {
         ),
         _ => return,
     };
+
     let message = format!("manager {name} cannot send notifications: {cause}");
     checks.add(Kind::NotifyFailed, Warning, name, message, [action]);
 }
@@ -144,6 +148,7 @@ pub(super) fn check_certificates(checks: &mut Checks<'_>) {
             checks.add(Kind::CertificateExpiring, severity, name, message, fix);
         }
     }
+
     if let Some((severity, expiry)) = expiry(facts.local.root_certificate, facts.local.now) {
         let message = format!("the root CA certificate {expiry}");
         let fix = [ManagerRemedy::RotateRoot];
@@ -155,6 +160,7 @@ pub(super) fn check_stale_address(checks: &mut Checks<'_>, manager: &Manager) {
     let Some(stale) = &manager.host.stale_address else {
         return;
     };
+
     let name = checks.facts.node_name(&manager.status.node_id);
     let message = format!(
         "host {name} advertises {}, which it no longer has, so overlay traffic from other \
@@ -165,6 +171,8 @@ pub(super) fn check_stale_address(checks: &mut Checks<'_>, manager: &Manager) {
         Some(command) => [ManagerRemedy::RepairEngine { command }],
         None => [ManagerRemedy::ChangeAddress],
     };
+
+    // A single node has no overlay traffic from other nodes to lose.
     let is_alone = checks.facts.workload.nodes.len() <= 1;
     let severity = if is_alone { Note } else { Warning };
     checks.add(Kind::AddressStale, severity, name, message, fix);
@@ -178,6 +186,7 @@ fn expiry(validity: Option<Validity>, now: i64) -> Option<(Severity, String)> {
     } = validity?;
     let lifetime = not_after.saturating_sub(not_before);
     let notice_secs = (lifetime / 100 * CERTIFICATE_LEFT_PERCENT).min(CERTIFICATE_NOTICE_SECS_MAX);
+
     match not_after.saturating_sub(now) {
         ..=0 => Some((Critical, "has expired".to_owned())),
         secs_left if secs_left < notice_secs => Some((

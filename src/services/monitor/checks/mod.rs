@@ -46,6 +46,7 @@ pub(super) fn diagnose(facts: &Facts) -> Vec<Finding> {
 
 fn run_all(facts: &Facts) -> Checks<'_> {
     let mut checks = Checks::of_group(facts);
+
     hosts::check_store(&mut checks);
     for manager in facts.managers() {
         hosts::check_disk(&mut checks, manager);
@@ -57,10 +58,12 @@ fn run_all(facts: &Facts) -> Checks<'_> {
         hosts::check_notifications(&mut checks, manager);
     }
     hosts::check_certificates(&mut checks);
+
     resources::check_nodes(&mut checks);
     resources::check_copied_nodes(&mut checks);
     backups::check_old_hosts(&mut checks);
     resources::check_addresses(&mut checks);
+
     settings::check_engine_managers(&mut checks);
     settings::check_ignored_labels(&mut checks);
     resources::check_cluster_volumes(&mut checks);
@@ -68,8 +71,10 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     settings::check_new_labels(&mut checks);
     settings::check_budgets(&mut checks);
     settings::check_socket_mounts(&mut checks);
+
     backups::check_backup_settings(&mut checks);
     backups::check_restore(&mut checks);
+
     services::check_services(&mut checks);
     checks
 }
@@ -125,11 +130,14 @@ pub(crate) fn evaluate_workload(
 pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
     let facts = Facts::from(status);
     let checks = Checks::of_members(&facts);
+
     let (_, mut text, fix) = group::no_leader(&checks);
     for Problem { finding, .. } in &checks.problems {
         text += &format!("; {}", finding.message);
     }
-    let fix = Vec::from_iter(fix.iter().map(ManagerRemedy::to_string)).join("; ");
+    let remedies: Vec<String> = fix.iter().map(ManagerRemedy::to_string).collect();
+    let fix = remedies.join("; ");
+
     let summary = if group::is_left_out(&checks) {
         "This manager cannot serve the swarm. Use another manager until it is repaired."
     } else {
@@ -138,6 +146,7 @@ pub(crate) fn explain_no_leader(status: StatusResponse) -> String {
     format!("{summary} Cause: {text}. Fix: {fix}")
 }
 
+/// The facts being checked, and the problems that the checks have found so far.
 struct Checks<'a> {
     facts: &'a Facts,
     problems: Vec<Problem>,
@@ -154,17 +163,14 @@ impl Checks<'_> {
             problems: Vec::new(),
             obstacle_fix: None,
         };
+
         split_brain::check_split_brain(&mut checks);
         for member in &facts.raft_status().members {
             group::check_member(&mut checks, member);
         }
         for addr in &facts.local.status.untrusted_addrs {
-            group::report_untrusted(
-                &mut checks,
-                CLUSTER,
-                &format!("the manager at {addr}"),
-                addr,
-            );
+            let manager = format!("the manager at {addr}");
+            group::report_untrusted(&mut checks, CLUSTER, &manager, addr);
         }
         checks
     }
@@ -175,6 +181,7 @@ impl Checks<'_> {
         group::check_quorum(&mut checks);
         group::check_elections(&mut checks);
         group::check_consistency(&mut checks);
+
         for member in &facts.raft_status().members {
             group::check_demotion(&mut checks, member);
             group::check_replication(&mut checks, member);
@@ -197,14 +204,16 @@ impl Checks<'_> {
     ) -> &mut Finding {
         let remedies: Vec<Remedy> = fix.into_iter().map(Into::into).collect();
         let names = &self.facts.workload.node_names;
+        let lines: Vec<String> = remedies.iter().map(|remedy| remedy.text(names)).collect();
         let finding = Finding {
             check: kind.check().to_owned(),
             severity: severity.to_string(),
             subject: subject.to_owned(),
             message: message.into(),
-            fix: Vec::from_iter(remedies.iter().map(|remedy| remedy.text(names))).join("\n"),
+            fix: lines.join("\n"),
             task_error: String::new(),
         };
+
         let position = self.problems.len();
         self.problems.push(Problem {
             finding,
@@ -218,7 +227,10 @@ impl Checks<'_> {
     /// turns, so that the findings of one stack cannot displace those of another.
     fn by_priority(&self) -> Vec<usize> {
         let services = self.facts.workload.services.values();
-        let stacks = BTreeMap::from_iter(services.map(|it| (it.name(), it.stack())));
+        let stacks: BTreeMap<_, _> = services
+            .map(|service| (service.name(), service.stack()))
+            .collect();
+
         let mut turns: BTreeMap<_, usize> = BTreeMap::new();
         let mut ranks = Vec::new();
         for (position, Problem { finding, .. }) in self.problems.iter().enumerate() {
@@ -227,8 +239,9 @@ impl Checks<'_> {
             *turn += 1;
             ranks.push((Reverse(finding.severity()), *turn, position));
         }
+
         ranks.sort_unstable();
-        Vec::from_iter(ranks.into_iter().map(|(_, _, position)| position))
+        ranks.into_iter().map(|(_, _, position)| position).collect()
     }
 
     /// Sorts the findings and applies [`FINDINGS_PER_CHECK_MAX`].
@@ -241,12 +254,15 @@ impl Checks<'_> {
                 .or_default()
                 .push(position);
         }
+
+        // Priority decides which findings are listed, but they keep the order of the checks.
         let listed = by_check
             .values()
             .flat_map(|all| all.iter().take(FINDINGS_PER_CHECK_MAX));
-        let mut listed = Vec::from_iter(listed.copied());
+        let mut listed: Vec<usize> = listed.copied().collect();
         listed.sort_unstable();
-        let mut findings = Vec::from_iter(listed.into_iter().map(finding).cloned());
+        let mut findings: Vec<Finding> = listed.into_iter().map(finding).cloned().collect();
+
         for (check, all) in by_check {
             if let Some(omitted @ [first, ..]) = all.get(FINDINGS_PER_CHECK_MAX..) {
                 findings.push(Finding {
@@ -259,6 +275,7 @@ impl Checks<'_> {
                 });
             }
         }
+
         findings.sort_by_key(|finding| Reverse(finding.severity()));
         findings
     }

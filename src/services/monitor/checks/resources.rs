@@ -35,6 +35,7 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
     if checks.facts.raft_status().leader_raft_id == 0 {
         return;
     }
+
     let members = &checks.facts.raft_status().members;
     for (id, node) in &checks.facts.workload.nodes {
         let member_id = node.swarmd_id.as_ref().unwrap_or(id);
@@ -42,6 +43,7 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
         if node.state != State::Down || node.availability == Availability::Drain {
             continue;
         }
+
         let down = NodeRef {
             id: id.clone(),
             name: node.name.clone(),
@@ -77,6 +79,7 @@ pub(super) fn check_copied_nodes(checks: &mut Checks<'_>) {
         let Some(Duplicate { original, copy }) = &node.duplicate else {
             continue;
         };
+
         let name = &node.name;
         let message = format!(
             "node {name} has run at {original} and at {copy}, so its disk was copied; only \
@@ -97,7 +100,8 @@ pub(super) fn check_copied_nodes(checks: &mut Checks<'_>) {
 pub(super) fn check_addresses(checks: &mut Checks<'_>) {
     let facts = checks.facts;
     for network in facts.leader().iter().flat_map(|leader| &leader.networks) {
-        let (name, free) = (&network.name, network.free);
+        let name = &network.name;
+        let free = network.free;
         let size = network.used.saturating_add(free);
         if free <= size / 10 {
             let message = format!("network {name} has {free} of {size} addresses free");
@@ -106,6 +110,7 @@ pub(super) fn check_addresses(checks: &mut Checks<'_>) {
             checks.add(Kind::AddressesLow, Warning, name, message, fix);
         }
     }
+
     for name in facts
         .leader()
         .iter()
@@ -117,8 +122,8 @@ pub(super) fn check_addresses(checks: &mut Checks<'_>) {
         }];
         checks.add(Kind::AddressConflict, Warning, name, message, fix);
     }
-    let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
-    if used * 10 > size * 9 {
+
+    if facts.workload.pool_used * 10 > facts.workload.pool_size * 9 {
         let message = "over 90% of the default address pool is in use";
         let fix = [Remedy::FreeSubnets];
         checks.add(Kind::AddressesLow, Warning, CLUSTER, message, fix);

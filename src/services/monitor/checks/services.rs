@@ -55,11 +55,13 @@ fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {
         };
         checks.add(Kind::VolumeLeftBehind, severity, name, message, fix);
     }
+
     if let Some(Diagnosis { text, remedies, .. }) = &service.data.missed {
         let message = format!("service {name} {text}");
         checks.add(Kind::VolumeMissed, Warning, name, message, remedies.clone());
     }
-    // A release command needs that order, and rules out the remedy.
+
+    // A service with a release command needs the order start-first, which the remedy would end.
     if let Some(overlap) = service.data.overlap
         && release::command(service.service.spec()).is_none()
     {
@@ -88,7 +90,9 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
     } else {
         Report::Logs
     };
-    let (scan, object) = (&service.scan, &service.service);
+
+    let scan = &service.scan;
+    let object = &service.service;
     let delay = object.spec().task().restart().delay;
     let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS)
         && !scan.last_exit.as_deref().is_some_and(has_failed);
@@ -99,23 +103,27 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
         && !(was_rejected && task.status().state() == TaskState::Running)
     {
         let is_running = task.status().state() == TaskState::Running;
-        let (task, count) = (short_task_name(task), failures.count);
+        let task = short_task_name(task);
+        let count = failures.count;
         let message = if was_rejected {
             format!("a new task for {task} has failed to start {count} times in a row")
         } else {
             format!("task {task} has failed {count} times in a row")
         };
+
         let mut fix = Vec::from(investigate(name, report, Retry::Correct));
         // Outside an update, and while other replicas run, the spec is unlikely to be at fault.
         let is_local = !was_rejected
             && service.rollout().is_none()
             && service.progress.running > u64::from(is_running);
-        if let Some(volume) = service.data.untied_volume.clone().filter(|_| is_local) {
+        if is_local && let Some(volume) = service.data.untied_volume.clone() {
             fix.insert(0, Remedy::Task(TaskRemedy::ReturnToVolume { volume }));
         }
+
         let finding = checks.add(Kind::CrashLoop, Warning, name, message, fix);
         finding.task_error = failures.error.clone();
     }
+
     let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
     let failed = scan
         .abandoned
@@ -133,13 +141,15 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
 }
 
 fn check_schedule(checks: &mut Checks<'_>, service: &ServiceFacts) {
-    let (name, state) = (service.name(), &service.schedule);
+    let name = service.name();
+    let state = &service.schedule;
     let fix = |report| investigate(name, report, Retry::Run);
     if !state.failure.is_empty() {
         let message = format!("the last run of job {name} failed");
         let finding = checks.add(Kind::JobFailed, Warning, name, message, fix(Report::Logs));
         finding.task_error = state.failure.clone();
     }
+
     if state.missed != 0 {
         let message = format!(
             "job {name} missed its run of {}: an earlier run had not ended, or there was no \
@@ -148,6 +158,7 @@ fn check_schedule(checks: &mut Checks<'_>, service: &ServiceFacts) {
         );
         checks.add(Kind::JobMissed, Warning, name, message, fix(Report::Ps));
     }
+
     let now = time::from_unix(checks.facts.workload.now);
     if time::is_future(time::from_unix(state.served), now)
         && service.next_run.is_some_and(|next| next <= state.served)
@@ -192,6 +203,7 @@ fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
             }
             _ => Kind::TaskStuck,
         };
+
         let mut message = wait.describe(*count);
         if !wait.is_for_data() {
             message += &format!(
@@ -199,6 +211,7 @@ fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
                 format_duration(wait.age.as_secs() as i64)
             );
         }
+
         let severity = critical_if(wait.is_critical());
         let finding = checks.add(kind, severity, &subject, message, wait.remedies.clone());
         if kind == Kind::TaskStuck {
@@ -211,14 +224,18 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
     if service.rollout().is_none() && service.earlier.is_none() {
         return;
     }
-    let (name, state) = (service.name(), Phase::of(&service.service));
-    // A time in the future hides all progress since, so it must not count as old.
-    let idle_secs = service
-        .earlier
-        .as_ref()
-        .map_or(0, |it| checks.facts.workload.now - it.progressed_at);
+
+    let name = service.name();
+    let state = Phase::of(&service.service);
+
+    // After the clock was set back, the time of the last progress is in the future and hides any
+    // later progress. The idle time is then negative, so the update is not reported as stuck.
+    let idle_secs = service.earlier.as_ref().map_or(0, |earlier| {
+        checks.facts.workload.now - earlier.progressed_at
+    });
     let delay_secs = Policy::of(&service.service, /* slots */ 1).delay.as_secs() as i64;
     let is_held = Workload::of(&service.service).hold.is_some();
+
     let (kind, remedy) = match state {
         Phase::RollingBack | Phase::RollbackPaused | Phase::RolledBack => (
             "rollback",
@@ -233,6 +250,7 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
             },
         ),
     };
+
     let overdue = service
         .overdue_waits()
         .filter(|(_, wait)| !wait.is_for_command())
@@ -255,8 +273,11 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
         }
         (_, None) => return,
     };
+
     let mut message = format!("the {kind} of service {name} {cause}");
-    message.extend(service.earlier.iter().map(|it| format!("; still {it}")));
+    if let Some(earlier) = &service.earlier {
+        message += &format!("; still {earlier}");
+    }
     let mut fix = if has_command_failed {
         let job = release::job_name(name);
         Vec::from(investigate(&job, Report::Logs, Retry::Deploy))
@@ -276,6 +297,7 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
         // A new service can be held, and has nothing to roll back to.
         fix.push(remedy);
     }
+
     let finding = checks.add(Kind::UpdateBlocked, Warning, name, message, fix);
     if has_command_failed {
         // A command that never started, as with a mistyped image, has no log.

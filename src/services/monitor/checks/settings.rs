@@ -19,7 +19,13 @@ pub(super) fn check_engine_managers(checks: &mut Checks<'_>) {
     if !services.any(|service| service.data.is_stateful) {
         return;
     }
-    for member in facts.raft_status().members.iter().filter(|it| it.engine) {
+
+    for member in facts
+        .raft_status()
+        .members
+        .iter()
+        .filter(|member| member.engine)
+    {
         let fix = [ManagerRemedy::FinishMigration];
         let name = &member.name;
         let message = format!(
@@ -29,21 +35,27 @@ pub(super) fn check_engine_managers(checks: &mut Checks<'_>) {
     }
 }
 
-/// Reports the managers that would ignore labels in use. Those are refused while there is such
-/// a manager, but it can join later.
+/// Reports the Engine managers that would ignore labels in use. Such labels are refused while an
+/// Engine is a manager, but an Engine can become one after the labels were set.
 pub(super) fn check_ignored_labels(checks: &mut Checks<'_>) {
     let facts = checks.facts;
-    let names = format_names(facts.workload.services.values().filter(|it| {
-        let spec = it.service.spec();
+    let names = format_names(facts.workload.services.values().filter(|service| {
+        let spec = service.service.spec();
         stack::is_stopped(spec)
             || stack::has_dependencies(spec)
-            || budget::limit(&it.service).is_some()
+            || budget::limit(&service.service).is_some()
             || release::command(spec).is_some()
     }));
     if names.is_empty() {
         return;
     }
-    for member in facts.raft_status().members.iter().filter(|it| it.engine) {
+
+    for member in facts
+        .raft_status()
+        .members
+        .iter()
+        .filter(|member| member.engine)
+    {
         let fix = [ManagerRemedy::FinishMigration];
         let name = &member.name;
         let message = format!(
@@ -54,17 +66,22 @@ pub(super) fn check_ignored_labels(checks: &mut Checks<'_>) {
     }
 }
 
-/// Reports the stateful services that leave it to the cluster whether they wait for their data.
+/// Reports the stateful services that have no affinity label, and so follow the cluster's default.
 pub(super) fn check_defaults(checks: &mut Checks<'_>) {
     let services = checks.facts.workload.services.values();
-    let names = format_names(services.clone().filter(|it| it.data.is_unprotected));
+    let names = format_names(
+        services
+            .clone()
+            .filter(|service| service.data.is_unprotected),
+    );
     if !names.is_empty() {
         let message =
             format!("these services start on an empty volume if their node is down: {names}");
         let fix = [Remedy::RequireByDefault];
         checks.add(Kind::VolumeUnprotected, Warning, CLUSTER, message, fix);
     }
-    let names = format_names(services.filter(|it| it.data.waits_by_default));
+
+    let names = format_names(services.filter(|service| service.data.waits_by_default));
     if !names.is_empty() {
         let message =
             format!("these services stay down while the node with their volume is: {names}");
@@ -81,12 +98,14 @@ pub(super) fn check_new_labels(checks: &mut Checks<'_>) {
         (MAX_UNAVAILABLE_LABEL, FEATURE_LEVEL_BUDGET),
         (PULL_FIRST_LABEL, FEATURE_LEVEL_PULL_FIRST),
     ];
+
     for member in &facts.raft_status().members {
         if member.feature_level != 0
             && let Some(syntax) = variables::Syntax::unknown_at(member.feature_level)
         {
             let services = facts.workload.services.values();
-            let names = format_names(services.filter(|it| syntax.is_used_by(&it.service)));
+            let names =
+                format_names(services.filter(|service| syntax.is_used_by(&service.service)));
             if !names.is_empty() {
                 let name = &member.name;
                 let message = format!(
@@ -98,18 +117,21 @@ pub(super) fn check_new_labels(checks: &mut Checks<'_>) {
                 continue;
             }
         }
+
         for (label, level) in labels {
             // The level is 0 until a manager has been reached.
             if !(1..level).contains(&member.feature_level) {
                 continue;
             }
-            let names = format_names(
-                facts
-                    .workload
-                    .services
-                    .values()
-                    .filter(|it| it.service.spec().annotations().labels.contains_key(label)),
-            );
+
+            let names = format_names(facts.workload.services.values().filter(|service| {
+                service
+                    .service
+                    .spec()
+                    .annotations()
+                    .labels
+                    .contains_key(label)
+            }));
             if !names.is_empty() {
                 let name = &member.name;
                 let message =
@@ -125,7 +147,7 @@ pub(super) fn check_new_labels(checks: &mut Checks<'_>) {
 /// Reports the services that lack a disruption budget, or whose budget has no effect.
 pub(super) fn check_budgets(checks: &mut Checks<'_>) {
     let services = checks.facts.workload.services.values();
-    let names = format_names(services.filter(|it| it.has_ineffective_budget));
+    let names = format_names(services.filter(|service| service.has_ineffective_budget));
     if !names.is_empty() {
         let message = format!(
             "the label {MAX_UNAVAILABLE_LABEL} counts no other service, and allows all \
@@ -134,8 +156,11 @@ pub(super) fn check_budgets(checks: &mut Checks<'_>) {
         let fix = [Remedy::Task(TaskRemedy::MergeMembers)];
         checks.add(Kind::BudgetIneffective, Note, CLUSTER, message, fix);
     }
-    let names = format_names(checks.facts.workload.services.values().filter(|it| {
-        it.data.is_stateful && replicas(&it.service) > 1 && budget::limit(&it.service).is_none()
+
+    let names = format_names(checks.facts.workload.services.values().filter(|service| {
+        service.data.is_stateful
+            && replicas(&service.service) > 1
+            && budget::limit(&service.service).is_none()
     }));
     if !names.is_empty() {
         let message = format!("a deploy or drain may stop several replicas at once of: {names}");

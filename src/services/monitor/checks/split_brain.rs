@@ -84,6 +84,7 @@ fn fenced(checks: &Checks<'_>, successor: Option<&SplitBrainPeer>) -> (String, V
             vec![ManagerRemedy::StartRecovered, ManagerRemedy::RecoverFenced],
         );
     };
+
     let addr = &successor.addr;
     let mut cause = format!("this manager is fenced, because the cluster was recovered at {addr}");
     let rejoin = checks.rejoin(Some(addr));
@@ -93,6 +94,7 @@ fn fenced(checks: &Checks<'_>, successor: Option<&SplitBrainPeer>) -> (String, V
     } else {
         ManagerRemedy::Rejoin { rejoin }
     };
+
     let writes = last_writes(checks, successor);
     (
         format!("{cause} ({writes})"),
