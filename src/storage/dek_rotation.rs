@@ -25,7 +25,7 @@ use crate::storage::StoreError;
 use crate::storage::db::{Changes, ColumnFamily, Db, DbError, meta};
 use crate::storage::dir::state_dir;
 use crate::storage::store::Store;
-use crate::storage::tables::{Table, records, rows};
+use crate::storage::tables::{Table, auxiliary, rows};
 
 /// Maximum rows resealed per step. A step blocks the apply thread for a few milliseconds.
 const STEP_RESEALED_MAX: usize = 256;
@@ -245,7 +245,7 @@ impl<'a> RowScan<'a> {
             prefix: vec![table as u8],
             header_bytes: rows::HEADER_BYTES,
         });
-        let records = records::sealed_prefixes().map(|prefix| SealedRange {
+        let records = auxiliary::sealed_prefixes().map(|prefix| SealedRange {
             family: ColumnFamily::Idx,
             prefix: prefix.to_vec(),
             header_bytes: 0,

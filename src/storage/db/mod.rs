@@ -105,7 +105,7 @@ pub enum ColumnFamily {
     Task,
     /// The unique name index of `Resource` objects.
     Uniq,
-    /// All other index entries, plus the name records and task counts of `tables::records`.
+    /// All other index entries, plus the name records and task counts of `tables::auxiliary`.
     Idx,
 }
 

@@ -16,7 +16,7 @@ use crate::storage::db::{ColumnFamily, View};
 use crate::storage::store::summary;
 use crate::storage::tables::counts::{ServiceTasks, TableCounts};
 use crate::storage::tables::keys::{self, DiskEncoding, Index, KeyRef, take_text};
-use crate::storage::tables::{AnyObject, Table, records, rows};
+use crate::storage::tables::{AnyObject, Table, auxiliary, rows};
 use crate::storage::{Store, StoreError};
 
 /// Maximum number of faults listed. Further ones are only counted.
@@ -173,19 +173,19 @@ fn read_stored(
     mut data: DerivedData,
     report: &mut Report,
 ) -> Result<DerivedData, StoreError> {
-    data.objects = records::read_table_counts(view)?;
+    data.objects = auxiliary::read_table_counts(view)?;
 
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[]);
         while let Some((key, value)) = entries.next_row()? {
-            report.index_entries += u64::from(!records::is_record(key));
+            report.index_entries += u64::from(!auxiliary::is_record(key));
             if index_id(family, key) == RESOURCE_NAMES {
                 let owner = String::from_utf8_lossy(value).into_owned();
                 let owners = data.resource_names.entry(key.to_vec()).or_default();
                 owners.push(owner);
-            } else if records::is_service_tasks_record(key) {
+            } else if auxiliary::is_service_tasks_record(key) {
                 let id = String::from_utf8_lossy(&key[2..]).into_owned();
-                match records::open_service_tasks(view.db(), key, value) {
+                match auxiliary::open_service_tasks(view.db(), key, value) {
                     Ok(tasks) => drop(data.service_tasks.insert(id, tasks)),
                     Err(error) => {
                         let kind = FaultKind::Unreadable(error.to_string());
@@ -232,7 +232,7 @@ impl DerivedData {
 /// An entry's column family, key and decrypted value.
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
-/// Returns the index entries and the name record (see [`records`]) that an object should have.
+/// Returns the index entries and the name record (see [`auxiliary`]) that an object should have.
 fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::has_disk_entry) {
@@ -243,8 +243,8 @@ fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreE
 
     let names = summary::name_keys(object);
     if !names.is_empty() {
-        let key = records::names_key(object);
-        let value = records::encode_names(&names);
+        let key = auxiliary::names_key(object);
+        let value = auxiliary::encode_names(&names);
         entries.push((ColumnFamily::Idx, key, value));
     }
     Ok(entries)
@@ -299,7 +299,7 @@ fn compare_resource_names(expected: &DerivedData, actual: &DerivedData, report: 
 /// Compares one index with its objects, entry by entry, in both directions.
 fn locate_faults(view: &View, index: IndexId, report: &mut Report) -> Result<(), StoreError> {
     let (family, table_number, kind) = index;
-    let name = Index::from_repr(kind).map_or(records::kind_name(kind), Index::name);
+    let name = Index::from_repr(kind).map_or(auxiliary::kind_name(kind), Index::name);
     let Some(table) = rows::table_of(&[table_number]) else {
         let place = "index of an unknown table";
         report.add(Table::Cluster, "", place, FaultKind::Unexpected);
@@ -361,11 +361,11 @@ fn is_expected_entry(
 /// Decrypts a stored value for comparison with [`derived_entries`]. An unreadable name record
 /// counts as empty, which matches no object.
 fn decrypted_value(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
-    if !records::is_name_record(key) {
+    if !auxiliary::is_name_record(key) {
         return value.to_vec();
     }
-    records::open_names(view.db(), key, value)
-        .map_or(Vec::new(), |names| records::encode_names(&names))
+    auxiliary::open_names(view.db(), key, value)
+        .map_or(Vec::new(), |names| auxiliary::encode_names(&names))
 }
 
 /// Returns the ID of the object that an entry belongs to. `kind` is the number of its index or
@@ -381,7 +381,7 @@ pub(super) fn entry_owner(family: ColumnFamily, kind: u8, key: &[u8], value: &[u
 /// Returns the offset of the ID in an `idx` key.
 fn id_offset(kind: u8, key: &[u8]) -> usize {
     let Some(index) = Index::from_repr(kind) else {
-        return records::id_offset(kind);
+        return auxiliary::id_offset(kind);
     };
     let value = key.get(keys::INDEX_HEAD_BYTES..).unwrap_or_default();
     let text_bytes = || take_text(value).map_or(0, |(_, rest)| value.len() - rest.len());

@@ -7,7 +7,7 @@ use super::check::entry_owner;
 use crate::api::types::{NodeRole, Task, TaskState, node_spec};
 use crate::storage::db::{ColumnFamily, View};
 use crate::storage::tables::keys::{self, Index};
-use crate::storage::tables::{self, AnyObject, Table, check_selector, records, rows};
+use crate::storage::tables::{self, AnyObject, Table, auxiliary, check_selector, rows};
 use crate::storage::{By, StoreError};
 
 /// A lookup error.
@@ -85,7 +85,7 @@ pub(crate) fn each_in_index(
     // Only `Resource` names have entries in `Uniq`. Other unique names are in the name records.
     if is_unique && table != Table::Resource {
         let mut ids = Vec::new();
-        records::each_name_record(view, table, |id, names| {
+        auxiliary::each_name_record(view, table, |id, names| {
             // Encoded names are terminated, so one is never a prefix of another.
             if names.iter().any(|name| name.starts_with(&unhashed)) {
                 ids.push(id.to_owned());

@@ -19,7 +19,7 @@ use crate::storage::dir::files::{children, total_file_bytes};
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
 use crate::storage::recovery::ReadOnlyStores;
-use crate::storage::tables::{records, rows};
+use crate::storage::tables::{auxiliary, rows};
 use crate::storage::{OpenError, StoreError, recovery};
 
 /// Maximum number of faults listed. Further ones are only counted.
@@ -383,7 +383,7 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         // Skipping a corrupt block also skips the rows that other files hold in its key range. An
         // unreadable count is reported with the local records.
         if part == Part::Rows
-            && let Ok(counts) = records::read_table_counts(&view)
+            && let Ok(counts) = auxiliary::read_table_counts(&view)
             && read != counts.total()
         {
             let reason = format!("found {read} rows, expected {}", counts.total());
@@ -416,7 +416,7 @@ fn verify_row(
             Err(StoreError::corrupt(message))
         }
         ColumnFamily::Uniq => rows::id_of(value).map(drop),
-        ColumnFamily::Idx => records::verify(view.db(), key, value),
+        ColumnFamily::Idx => auxiliary::verify(view.db(), key, value),
         // Verified by `verify_local_records`.
         ColumnFamily::Meta => Ok(()),
     }
@@ -425,8 +425,8 @@ fn verify_row(
 fn verify_local_records(view: &View) -> Result<(), StoreError> {
     view.db().applied()?;
     rows::read_membership(view)?;
-    records::read_table_counts(view)?;
-    records::read_discarded_indexes(view)?;
+    auxiliary::read_table_counts(view)?;
+    auxiliary::read_discarded_indexes(view)?;
     view.record::<LogPosition>(meta::INSTALLING)?;
     Ok(())
 }

@@ -33,7 +33,7 @@ use crate::storage::log::{Identity, LogError, LogOptions, LogPosition, Overlay, 
 use crate::storage::snapshot::load_objects;
 use crate::storage::store::proposal;
 use crate::storage::tables::counts::TableCounts;
-use crate::storage::tables::{keys, records, rows};
+use crate::storage::tables::{auxiliary, keys, rows};
 use crate::storage::{Action, AnyObject, Store, StoreError, Table};
 
 /// The most times that the log is cut short in search of a prefix that opens.
@@ -357,7 +357,7 @@ fn rewrite_from_log(
 ) -> Result<(), SalvageError> {
     let applied = db.applied()?.index;
     let start = log.last_compacted().index;
-    let discarded = records::read_discarded_indexes(&db.view())?.0;
+    let discarded = auxiliary::read_discarded_indexes(&db.view())?.0;
     let mut counts: TableCounts = db.record(meta::COUNTS)?.unwrap_or_default();
 
     if applied < start {
@@ -385,7 +385,7 @@ fn rewrite_from_log(
             let key = keys::row(table, object.id());
             if action == Action::Remove {
                 changes.delete(rows::family_of(table), &key);
-                records::put_names(&mut changes, &records::names_key(&object), &[])?;
+                auxiliary::put_names(&mut changes, &auxiliary::names_key(&object), &[])?;
             } else {
                 rows::put(&mut changes, &key, index, &payload)?;
             }
@@ -561,7 +561,7 @@ fn report_doubts(
     let has_names = !matches!(table, Table::Task | Table::Resource);
     let mut indexed = BTreeMap::new();
     if has_names {
-        let read = records::each_name_record(view, table, |id, keys| {
+        let read = auxiliary::each_name_record(view, table, |id, keys| {
             let prefix = [table as u8, keys::Index::Name as u8];
             let name = keys
                 .iter()

@@ -20,7 +20,7 @@ use crate::storage::StoreError;
 use crate::storage::db::{Changes, meta};
 use crate::storage::log::LogPosition;
 use crate::storage::membership::Membership;
-use crate::storage::tables::{records, rows};
+use crate::storage::tables::{auxiliary, rows};
 use crate::storage::watch::Registry;
 
 /// The contents of a committed entry.
@@ -153,7 +153,7 @@ impl ApplyBatch {
         self.write_index_entries(&mut changes);
         self.summary.write(&self.dirty, &mut changes)?;
         if !self.discarded.is_empty() {
-            let mut discarded = records::read_discarded_indexes(&self.base.view)?;
+            let mut discarded = auxiliary::read_discarded_indexes(&self.base.view)?;
             for index in &self.discarded {
                 discarded.record(*index);
             }

@@ -191,7 +191,7 @@ type Block = Box<[AtomicU64; BLOCK_WORDS]>;
 /// A Bloom filter of row keys that lets a create skip the database lookup for a new ID, which would
 /// otherwise dominate its cost.
 ///
-/// It is loaded from the name records (see `tables::records`), so it covers only tables with unique
+/// It is loaded from the name records (see `tables::auxiliary`), so it covers only tables with unique
 /// names. Removed objects stay in it as false positives.
 pub(crate) struct IdBloomFilter(Box<[OnceLock<Block>]>);
 

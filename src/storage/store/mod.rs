@@ -35,7 +35,7 @@ use tokio::sync::{Notify, mpsc};
 use super::db::{Db, DbError};
 use super::log::LogPosition;
 use super::membership::Membership;
-use super::tables::{Table, records, rows};
+use super::tables::{Table, auxiliary, rows};
 use super::watch::{Interest, Registry, Subscription};
 use super::{ProposeError, StoreError, metrics};
 use crate::api::time;
@@ -479,7 +479,7 @@ impl Store {
 
     /// Returns the indexes of the latest committed entries that were discarded as invalid.
     pub(crate) fn discarded_indexes(&self) -> Result<Vec<u64>, StoreError> {
-        Ok(records::read_discarded_indexes(&self.db().view())?.0)
+        Ok(auxiliary::read_discarded_indexes(&self.db().view())?.0)
     }
 
     /// Starts a batch; see [`Batch`].

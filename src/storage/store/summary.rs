@@ -24,7 +24,7 @@ use crate::storage::StoreError;
 use crate::storage::db::{Changes, View, meta};
 use crate::storage::tables::counts::{ServiceTasks, TableCounts, TaskCounts};
 use crate::storage::tables::keys::{self, Id, Index, Key};
-use crate::storage::tables::{self, Action, AnyObject, StoreObject, Table, records};
+use crate::storage::tables::{self, Action, AnyObject, StoreObject, Table, auxiliary};
 use crate::storage::watch::Change;
 
 /// Numbers of tasks last reported running on a down node, by service ID and job iteration.
@@ -173,7 +173,7 @@ impl Summary {
         let old = change.change.old.as_ref();
         let moved = old.filter(|old| created_at(old) != created_at(object));
         if let Some(old) = moved {
-            dirty.names.insert(records::names_key(old), Vec::new());
+            dirty.names.insert(auxiliary::names_key(old), Vec::new());
         }
         if changed || moved.is_some() {
             let keys = match change.change.action {
@@ -185,7 +185,7 @@ impl Summary {
                 }
                 Action::Update => name_keys(object),
             };
-            dirty.names.insert(records::names_key(object), keys);
+            dirty.names.insert(auxiliary::names_key(object), keys);
         }
     }
 
@@ -295,12 +295,12 @@ impl Summary {
     /// Loads the summary from its records.
     pub(crate) fn load(view: &View) -> Result<Summary, StoreError> {
         let mut summary = Summary {
-            counts: records::read_table_counts(view)?,
+            counts: auxiliary::read_table_counts(view)?,
             ..Summary::default()
         };
         let mut service_ids = BTreeSet::new();
         for table in Table::ALL {
-            records::each_name_record(view, table, |id, names| {
+            auxiliary::each_name_record(view, table, |id, names| {
                 if table.has_unique_names() {
                     summary.id_filter.add(&keys::row(table, id));
                 }
@@ -313,7 +313,7 @@ impl Summary {
                 }
             })?;
         }
-        records::each_service_tasks(view, |id, tasks| {
+        auxiliary::each_service_tasks(view, |id, tasks| {
             let id = Id::from(id);
             summary.task_totals.add_all(&tasks.counts);
             summary.index_names(&id, &tasks);
@@ -332,11 +332,11 @@ impl Summary {
         changes: &mut Changes<'_>,
     ) -> Result<(), StoreError> {
         for (record, keys) in &dirty.names {
-            records::put_names(changes, record, keys)?;
+            auxiliary::put_names(changes, record, keys)?;
         }
         for service in &dirty.services {
             let tasks = self.service_tasks.get(service).map(Arc::as_ref);
-            records::put_service_tasks(changes, service, tasks)?;
+            auxiliary::put_service_tasks(changes, service, tasks)?;
         }
         if dirty.counts_changed {
             changes.put_record(meta::COUNTS, &self.counts)?;

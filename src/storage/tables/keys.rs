@@ -179,7 +179,7 @@ impl KeyRef<'_> {
     }
 
     /// Returns whether the key itself is written to disk. Unique names and task names are only in
-    /// memory and in name records (see `records`). `Resource` objects are the exception: SwarmKit
+    /// memory and in name records (see `auxiliary`). `Resource` objects are the exception: SwarmKit
     /// does not check their names on update, so two can share a name, and only the stored entry
     /// tells which of them a lookup finds.
     pub(crate) fn has_disk_entry(&self) -> bool {

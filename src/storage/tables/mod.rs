@@ -3,11 +3,11 @@
 //! [`AnyObject::index_keys`] is the single definition of what each index contains. Transactions,
 //! snapshot installs, checks and tools all use it, so they cannot disagree.
 
+pub(super) mod auxiliary;
 pub(crate) mod counts;
 pub(super) mod diff;
 pub(crate) mod keys;
 mod object;
-pub(super) mod records;
 pub(super) mod rows;
 mod schemas;
 mod selector;
