@@ -77,6 +77,7 @@ pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
             supported: R::VERSION,
         });
     }
+
     let (record, decoded_bytes) =
         bincode::serde::decode_from_slice(body, configuration()).map_err(corrupt::<R>)?;
     match body.len() - decoded_bytes {
@@ -86,8 +87,10 @@ pub(crate) fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
 }
 
 fn corrupt<R: Record>(reason: impl ToString) -> CodecError {
-    let (kind, reason) = (R::KIND, reason.to_string());
-    CodecError::Corrupt { kind, reason }
+    CodecError::Corrupt {
+        kind: R::KIND,
+        reason: reason.to_string(),
+    }
 }
 
 fn check_size<R: Record>(bytes: usize) -> Result<(), CodecError> {

@@ -295,12 +295,14 @@ fn reseal_step(
         set_keys(&db, scan.ring)?;
         *scan = RowScan::new(scan.ring, scan.key);
     }
+
     let mut step = Step::default();
     let mut changes = db.changes();
     while !step.is_full() && !scan.ranges.is_empty() {
         reseal_range(&db, scan, &mut step, &mut changes, progress)?;
     }
     changes.commit()?;
+
     progress.rows_seen += step.rows as u64;
     progress.rows_resealed += step.resealed as u64;
     Ok(())
@@ -312,6 +314,7 @@ fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     if db.get(ColumnFamily::Meta, meta::MEMBERSHIP)?.is_none() {
         return Ok(());
     }
+
     let membership = rows::read_membership(&db.view())?;
     let mut changes = db.changes();
     rows::put_membership(&mut changes, &membership)?;
@@ -326,13 +329,16 @@ fn reseal_range(
     changes: &mut Changes<'_>,
     progress: &mut RotationProgress,
 ) -> Result<(), StoreError> {
-    let (range, last_key) = (&scan.ranges[0], &mut scan.last_key);
+    let range = &scan.ranges[0];
+    let last_key = &mut scan.last_key;
     let view = db.view();
     let mut rows = view.rows_with_prefix(range.family, &range.prefix);
     if !last_key.is_empty() {
+        // Appending a zero byte gives the smallest key after the last one scanned.
         let next = [last_key.as_slice(), &[0]].concat();
         rows.seek(&next);
     }
+
     while let Some((key, sealed)) = rows.next_row()? {
         let context: [&[u8]; 2] = [range.family.name().as_bytes(), key];
         match db.sealer().reseal(&context, range.header_bytes, sealed) {
@@ -344,12 +350,14 @@ fn reseal_range(
             }
             Err(error) => record_corruption(key, &error, progress),
         }
+
         step.rows += 1;
         key.clone_into(last_key);
         if step.is_full() {
             return Ok(());
         }
     }
+
     last_key.clear();
     scan.ranges.pop_front();
     Ok(())

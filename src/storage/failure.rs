@@ -11,7 +11,7 @@ pub enum FailureKind {
     Corruption,
     /// The operation can succeed once disk space is freed.
     NoSpace,
-    /// The data may be intact: the error is due to permissions, a resource limit, another release's
+    /// The data may be intact: the error is due to permissions, a resource limit, another version's
     /// format or an unknown cause.
     Inaccessible,
 }

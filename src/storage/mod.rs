@@ -10,8 +10,8 @@
 //!
 //! The raft log is synced before a write is acknowledged. RocksDB's WAL is not, so after a power
 //! loss the database may have to replay the raft log. That log is therefore compacted only up
-//! to an index that has been synced in the database. At startup, [`recovery`] checks the two
-//! against each other and refuses to open if an acknowledged entry may be missing.
+//! to an index that has been flushed to the database's table files. At startup, [`recovery`] checks
+//! the two against each other and refuses to open if an acknowledged entry may be missing.
 //!
 //! # Layers
 //!

@@ -74,6 +74,7 @@ impl Change {
             (Scope::Table(table), ""),
             (Scope::Object(table), self.object.id()),
         ];
+
         let tasks = self.versions().filter_map(Task::from_any);
         let task_keys = tasks.flat_map(|task| {
             [
@@ -81,9 +82,11 @@ impl Change {
                 (Scope::TaskService, task.service_id.as_str()),
             ]
         });
+
         let volumes = self.versions().filter_map(Volume::from_any);
         let statuses = volumes.flat_map(|volume| &volume.publish_status);
         let volume_keys = statuses.map(|status| (Scope::VolumeNode, status.node_id.as_str()));
+
         let record_key = RecordTable::of(&self.object).map(|table| (Scope::Records(table), ""));
         let keys = object_keys.into_iter().chain(record_key);
         keys.chain(task_keys).chain(volume_keys)
@@ -263,6 +266,7 @@ impl Registry {
         let subscriber_id = self.next_subscriber_id.fetch_add(1, Ordering::Relaxed);
         let queue = SharedQueue::default();
         let interests = interests.to_vec();
+
         let mut subscribers = self.subscribers.lock();
         if subscribers.closed {
             queue.lock().close(RecvError::Closed);
@@ -273,6 +277,7 @@ impl Registry {
             }
         }
         drop(subscribers);
+
         Subscription {
             registry: self.clone(),
             subscriber_id,
@@ -287,6 +292,7 @@ impl Registry {
         if subscribers.queues.is_empty() {
             return;
         }
+
         let mut by_subscriber: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in changes {
             for subscriber_id in subscribers.by_interest.matching(change) {
@@ -297,6 +303,7 @@ impl Registry {
                 }
             }
         }
+
         for (subscriber_id, changes) in by_subscriber {
             let Some(queue) = subscribers.queues.get(&subscriber_id).cloned() else {
                 continue;
@@ -305,12 +312,14 @@ impl Registry {
             if index <= queue.skip_through {
                 continue;
             }
+
             // An empty queue accepts any batch; the maximum size of a log entry bounds it.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
                 queue.close(RecvError::Lagged(Gap::Overflow(index)));
                 subscribers.queues.remove(&subscriber_id);
                 continue;
             }
+
             queue.changes += changes.len();
             queue.batches.push_back(EventBatch { index, changes });
             queue.wake();

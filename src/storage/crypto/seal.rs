@@ -186,7 +186,7 @@ impl DekRing {
 
     /// Concatenates the keys, with the current one first, to pass them to a child process.
     pub(crate) fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
-        let keys = Vec::from_iter(self.all().map(|dek| &dek.0[..]));
+        let keys: Vec<&[u8]> = self.all().map(|dek| &dek.0[..]).collect();
         Zeroizing::new(keys.concat())
     }
 
@@ -205,7 +205,7 @@ impl DekRing {
     /// Formats all key IDs for error messages.
     fn format_ids(&self) -> String {
         let ids = self.all().filter_map(|dek| dek.id().ok());
-        Vec::from_iter(ids.map(|id| id.to_string())).join(", ")
+        ids.map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -328,6 +328,7 @@ impl Sealer {
                 max: BODY_BYTES_MAX,
             });
         }
+
         let active = self.active_key()?;
         let compressed = compress(body);
         let (format, stored) = match &compressed {
@@ -335,12 +336,15 @@ impl Sealer {
             None => (FORMAT_UNCOMPRESSED, body),
         };
         let nonce = self.next_nonce()?;
+
+        // Everything before the nonce stays in plaintext, and is authenticated as associated data.
         let mut sealed = Vec::with_capacity(SEAL_OVERHEAD_BYTES + header.len() + stored.len());
         sealed.push(format);
         sealed.extend_from_slice(&active.id.dek.0);
         sealed.extend_from_slice(&active.id.generation);
         sealed.extend_from_slice(header);
         let aad = associated_data(context, &sealed);
+
         sealed.extend_from_slice(&nonce);
         let body_start = sealed.len();
         sealed.extend_from_slice(stored);
@@ -366,6 +370,7 @@ impl Sealer {
         let parts = SealedParts::split(header_bytes, sealed)?;
         let aad = associated_data(context, parts.full_header);
         let keys = self.candidate_keys(parts.id)?;
+
         for key in keys.iter() {
             let mut buffer = parts.ciphertext.to_vec();
             let nonce = Nonce::assume_unique_for_key(parts.nonce);
@@ -402,6 +407,7 @@ impl Sealer {
         if let Some(nonce) = nonces.pop() {
             return Ok(nonce);
         }
+
         let mut batch = [[0; NONCE_LEN]; NONCE_BATCH];
         fill_random(batch.as_flattened_mut(), "generate nonces")?;
         let [nonce, rest @ ..] = batch;
@@ -415,6 +421,7 @@ impl Sealer {
         if active.seals.fetch_add(1, Ordering::Relaxed) < self.seals_per_generation_max {
             return Ok(active);
         }
+
         let ring = self.ring.load();
         let next = Arc::new(new_generation(&ring.current, &self.salt, &self.label)?);
         next.seals.store(1, Ordering::Relaxed);
@@ -433,6 +440,7 @@ impl Sealer {
         if let Some(keys) = self.derived.read().get(&id) {
             return Ok(keys.clone());
         }
+
         let ring = self.ring.load();
         let mut keys = Vec::new();
         for dek in ring.all() {
@@ -446,6 +454,7 @@ impl Sealer {
                 available_ids: ring.format_ids(),
             });
         }
+
         let keys: Arc<[LessSafeKey]> = Arc::from(keys);
         let mut derived = self.derived.write();
         if derived.len() >= DERIVED_KEYS_MAX {
@@ -492,7 +501,9 @@ impl<'a> SealedParts<'a> {
         let (&generation, rest) = rest.split_first_chunk()?;
         let (header, rest) = rest.split_at_checked(header_bytes)?;
         let (&nonce, ciphertext) = rest.split_first_chunk()?;
-        let (dek, full_header) = (KeyId(key_id), &sealed[..FIXED_HEADER_BYTES + header_bytes]);
+
+        let dek = KeyId(key_id);
+        let full_header = &sealed[..FIXED_HEADER_BYTES + header_bytes];
         let id = DerivedKeyId { dek, generation };
         (ciphertext.len() >= MAX_TAG_LEN).then_some(SealedParts {
             format,

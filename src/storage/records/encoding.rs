@@ -23,7 +23,7 @@ pub struct Stored<R> {
     pub id: String,
     /// The version of the transaction that last wrote the record.
     pub version: u64,
-    /// Whether the row has entries in secondary indexes. Release 0.2 wrote none.
+    /// Whether the row has entries in secondary indexes. Version 0.2 wrote none.
     pub is_indexed: bool,
 }
 
@@ -109,9 +109,13 @@ pub(in crate::storage) fn row<R: Record>(
     id: String,
     old: Option<&Resource>,
 ) -> Result<Resource, StoreError> {
-    let (table, kind, old) = (R::TABLE.name(), R::TABLE.kind(), old.map(payload));
+    let table = R::TABLE.name();
+    let kind = R::TABLE.kind();
+    let old = old.map(payload);
+
     let mut value = record.encode_to_vec();
     match old.map(|old| (old, R::decode(old))) {
+        // A different length means that the old row has fields that this version does not know.
         Some((old, Ok(known))) if known.encoded_len() != old.len() => {
             let message = descriptor(R::TABLE).ok_or(StoreError::NoKind)?;
             value = unknown::carry_over(&message, R::ITEM_KEY_FIELDS, old, &value);
@@ -122,6 +126,7 @@ pub(in crate::storage) fn row<R: Record>(
         Some((_, Err(error))) => tracing::error!(table, id, %error, "replacing undecodable record"),
         _ => {}
     }
+
     let entry = |(key, val): (&str, &str)| IndexEntry {
         key: key.to_owned(),
         val: val.to_owned(),

@@ -1,6 +1,6 @@
 //! The declarations of all tables of records, which `docs/design/storage.md` lists.
 //!
-//! Every string here is stored, and other releases rely on it. All tables share one space of IDs,
+//! Every string here is stored, and other versions rely on it. All tables share one space of IDs,
 //! so a second table with the same key needs a prefix. IDs are not encrypted on disk, so a name
 //! that a user has chosen must be hashed.
 
@@ -14,7 +14,7 @@ use crate::api::ids::{ID_LEN, to_base36};
 use crate::api::naming::HISTORY_ID_PREFIX;
 use crate::storage::tables::{AnyObject, By};
 
-/// The start of the resource kind of every table, including those of later releases.
+/// The start of the resource kind of every table, including those of later versions.
 const KIND_PREFIX: &str = "swarmmanager.";
 
 const OWNER_INDEX: &str = "swarmmanager.volume-owner";
@@ -243,7 +243,8 @@ impl<R: Record> Query<R> {
     }
 
     fn in_index(index: &str, value: &str) -> Query<R> {
-        let (index, value) = (index.to_owned(), value.to_owned());
+        let index = index.to_owned();
+        let value = value.to_owned();
         Query(By::Custom { index, value }, PhantomData)
     }
 }
@@ -259,21 +260,22 @@ impl Query<AwaitedVolume> {
         Query::in_index(AWAITED_NODE_INDEX, node_id)
     }
 
-    /// Selects the volumes that their host is to look at.
+    /// Selects the awaited volumes whose presence their host has yet to check.
     pub(crate) fn due_for_check() -> Self {
         Query::in_index(AWAITED_CHECK_INDEX, "due")
     }
 }
 
 impl Query<ClusterVolumeState> {
-    /// Selects the members of groups that a replica owns.
+    /// Selects the volumes in volume groups that a replica owns.
     pub(crate) fn owned_by(replica: &str) -> Self {
         Query::in_index(OWNER_INDEX, replica)
     }
 
-    /// Selects the members of groups whose owner starts with `prefix`.
+    /// Selects the volumes in volume groups whose owner starts with `prefix`.
     pub(crate) fn owner_prefix(prefix: &str) -> Self {
-        let (index, value) = (OWNER_INDEX.to_owned(), prefix.to_owned());
+        let index = OWNER_INDEX.to_owned();
+        let value = prefix.to_owned();
         Query(By::CustomPrefix { index, value }, PhantomData)
     }
 }

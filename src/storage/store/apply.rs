@@ -106,10 +106,12 @@ impl ApplyBatch {
 
     /// Replays an entry that was not proposed locally. Has no effect on error.
     pub(crate) fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
+        // The entry must see the earlier entries of this batch, which are not in the database yet.
         for commit in &self.commits[self.commits_in_overlay..] {
             Arc::make_mut(&mut self.overlay).apply_all(&commit.changes, commit.index);
         }
         self.commits_in_overlay = self.commits.len();
+
         let mut tx = Tx::new(self.base.clone(), self.overlay.clone(), Mode::Apply);
         for action in request.actions {
             match (action.action, action.target) {
@@ -139,6 +141,7 @@ impl ApplyBatch {
     pub(crate) fn write(&self) -> Result<State, StoreError> {
         let db = self.base.view.db();
         let mut changes = db.changes();
+
         let mut changed_rows: Vec<_> = self.changes_newest_first().collect();
         // The sort is stable, so the newest change to each key comes first and is kept.
         changed_rows.sort_by_key(|&(_, change)| &change.row);
@@ -150,6 +153,7 @@ impl ApplyBatch {
                 None => changes.delete(rows::family_of_row(row), row),
             }
         }
+
         self.write_index_entries(&mut changes);
         self.summary.write(&self.dirty, &mut changes)?;
         if !self.discarded.is_empty() {
@@ -159,6 +163,7 @@ impl ApplyBatch {
             }
             changes.put_record(meta::DISCARDED, &discarded)?;
         }
+
         if let Some(membership) = &self.membership {
             rows::put_membership(&mut changes, membership)?;
         }
@@ -185,12 +190,14 @@ impl ApplyBatch {
         // As for rows, keep the newest change to each key.
         entries.sort_by_key(|&(key, _)| &key.plain);
         entries.dedup_by_key(|&mut (key, _)| &key.plain);
+
         for (key, owner) in entries {
             let key = key.as_ref();
             if !key.has_disk_entry() {
                 continue;
             }
-            let (family, disk_key) = (key.family(), key.disk_form(changes.db().hasher()));
+            let family = key.family();
+            let disk_key = key.disk_form(changes.db().hasher());
             match owner {
                 Some(owner) if key.is_unique() => changes.put(family, &disk_key, owner.as_bytes()),
                 Some(_) => changes.put(family, &disk_key, &[]),

@@ -129,6 +129,7 @@ impl Batch {
     where
         E: From<StoreError>,
     {
+        // Only one part can be open at a time, so another batch's part is proposed first.
         let store = &self.store;
         if !writer.open.as_ref().is_some_and(|open| self.owns(open)) {
             store.propose_open_part(writer);
@@ -138,6 +139,7 @@ impl Batch {
             Some(open) => (open.tx, open.tx_start),
             None => store.begin(),
         };
+
         // A panic in `f` loses the open transaction, so poison the batch until `f` returns.
         self.status.lock().error = Some(StoreError::Rule("a batch update panicked"));
         let savepoint = tx.savepoint();
@@ -165,6 +167,7 @@ impl Batch {
         if result.is_err() {
             tx.roll_back(&savepoint);
         }
+
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
         writer.open = Some(self.new_part(tx, tx_start));
         if full {
@@ -188,8 +191,9 @@ impl Batch {
     /// Commits the open part and waits for all parts. Dropping the batch discards the open part.
     pub async fn commit(mut self) -> Result<(), StoreError> {
         let store = self.store.clone();
-        let flush = |writer: &mut Writer| store.propose_open_part(writer);
-        store.with_writer(flush).await?;
+        store
+            .with_writer(|writer| store.propose_open_part(writer))
+            .await?;
         self.wait_in_flight(0).await?;
         metrics::observe(&metrics::BATCHES, self.started_at.elapsed());
         Ok(())
@@ -199,6 +203,7 @@ impl Batch {
     async fn wait_in_flight(&mut self, limit: usize) -> Result<(), StoreError> {
         self.in_flight.append(&mut self.status.lock().proposed);
         self.check_error()?;
+
         while self.in_flight.len() > limit
             && let Some(oldest) = self.in_flight.front_mut()
         {

@@ -97,6 +97,7 @@ impl ObjectCache {
         let AnyObject::Task(task) = object else {
             return;
         };
+
         let row = keys::row(Table::Service, &task.service_id);
         let shard = self.shard(&row).lock();
         if let Some(entry) = shard.entries.peek(row.as_slice())
@@ -148,6 +149,7 @@ impl ObjectCache {
             shard.remove(&row);
             return;
         }
+
         let bytes = entry_bytes(object, payload_bytes);
         let entry = Entry {
             object: object.clone(),
@@ -158,6 +160,7 @@ impl ObjectCache {
         if let Some(old) = shard.entries.put(row, entry) {
             shard.bytes -= old.bytes;
         }
+
         while shard.bytes > self.shard_bytes_max
             && let Some((_, old)) = shard.entries.pop_lru()
         {
@@ -191,8 +194,8 @@ type Block = Box<[AtomicU64; BLOCK_WORDS]>;
 /// A Bloom filter of row keys that lets a create skip the database lookup for a new ID, which would
 /// otherwise dominate its cost.
 ///
-/// It is loaded from the name records (see `tables::auxiliary`), so it covers only tables with unique
-/// names. Removed objects stay in it as false positives.
+/// It is loaded from the name records (see `tables::auxiliary`), so it covers only tables with
+/// unique names. Removed objects stay in it as false positives.
 pub(crate) struct IdBloomFilter(Box<[OnceLock<Block>]>);
 
 impl Default for IdBloomFilter {

@@ -68,6 +68,7 @@ impl ResumedWatch {
         if version > position.commit.max(store.applied()) {
             return Err(HistoryError::OutOfBounds.into());
         }
+
         let mut watch = ResumedWatch {
             store: store.clone(),
             interests: interests.to_vec(),
@@ -76,6 +77,7 @@ impl ResumedWatch {
             live: None,
         };
         watch.subscribe_if_near();
+
         // Read the first chunk now, to fail early if the version is compacted.
         watch.read_chunk().await?;
         Ok(watch)
@@ -125,13 +127,16 @@ impl ResumedWatch {
             Some(live) => live.start,
             None => self.store.applied(),
         };
-        let (from, to) = (self.last_read, end.min(self.last_read + CHUNK_ENTRIES));
+        let from = self.last_read;
+        let to = end.min(from + CHUNK_ENTRIES);
         if from >= to {
             return Ok(());
         }
+
         let store = self.store.clone();
         let interests = self.interests.clone();
         let batches = blocking(move || read_batches(&store, from, to, &interests)).await?;
+
         self.replayed.extend(batches);
         self.last_read = to;
         self.subscribe_if_near();
@@ -149,6 +154,7 @@ fn read_batches(
     let proposer = store.proposer().ok_or(HistoryError::NoVersioning)?;
     let requests = proposer.changes_between(from, to)?;
     let discarded = store.discarded_indexes()?;
+
     let mut batches = Vec::new();
     for (index, data) in requests {
         if discarded.contains(&index) {
@@ -167,6 +173,7 @@ fn decode_changes(index: u64, data: Vec<u8>) -> Result<Vec<Arc<Change>>, History
     let entry_error =
         |reason: String| HistoryError::Log(format!("cannot read log entry {index}: {reason}"));
     let request = proposal::decode(data.into()).map_err(|error| entry_error(error.to_string()))?;
+
     let changes = request.actions.into_iter().map(|action| {
         let (Some(action), Some((table, payload))) = (action.action, action.target) else {
             return Err(entry_error("unrecognized action type".into()));

@@ -100,9 +100,10 @@ struct Writer {
 
 /// The result of running a transaction closure.
 enum TxResult<R, E> {
-    /// Its changes are proposed. The outcome tells whether they commit.
+    /// The closure's changes are proposed. The outcome tells whether they commit.
     Proposed(R, Outcome),
-    /// It failed or changed nothing. The outcome tells whether the changes it could read commit.
+    /// The closure failed or changed nothing. The outcome tells whether the pending changes that it
+    /// could read commit.
     Unchanged(Result<R, E>, Outcome),
 }
 
@@ -255,6 +256,7 @@ impl Store {
         let state = self.inner.state.load_full();
         let (overlay, tx_start) = pipeline.begin(position, state.applied.index);
         drop(pipeline);
+
         let stamp = tx_start.object_version.map(|version| Stamp {
             version,
             now: time::now(),
@@ -273,6 +275,7 @@ impl Store {
             self.apply_directly(tx.into_changes())?;
             return Ok(Outcome::completed());
         };
+
         let bytes = tx.request_bytes();
         if bytes > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(bytes).into());
@@ -294,6 +297,7 @@ impl Store {
             changes,
             origin,
         };
+
         // Push before proposing, because the entry may be applied before `propose` returns.
         let outcome = self.inner.pipeline.lock().push(submission, tx_start)?;
         let proposal = Proposal {
@@ -353,10 +357,12 @@ impl Store {
     fn apply_entries(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
         let mut batch = ApplyBatch::new(self.inner.state.load_full());
         for entry in entries {
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             if index <= batch.applied.index {
                 continue;
             }
+
             let mut is_hash_marker = false;
             match entry.payload {
                 Payload::Membership(membership) => batch.membership = Some(membership),
@@ -367,6 +373,8 @@ impl Store {
                 Payload::Empty | Payload::Request(_) => is_hash_marker = term == batch.applied.term,
             }
             batch.applied = LogPosition { index, term };
+
+            // All managers must hash the state at exactly this index, so the batch ends here.
             if is_hash_marker {
                 self.write_and_publish(batch)?;
                 if let Some(marker_states) = &*self.inner.marker_states.lock() {
@@ -395,6 +403,7 @@ impl Store {
         term: u64,
         data: Bytes,
     ) -> Result<(), StoreError> {
+        // An entry that this store proposed needs no decoding, because the pipeline has its changes.
         let id = proposal::id_of(&data).unwrap_or_default();
         let prepared = self.inner.pipeline.lock().commit(id, term);
         if let Some(changes) = prepared {
@@ -402,6 +411,7 @@ impl Store {
             batch.has_local_proposals = true;
             return Ok(());
         }
+
         let request = match proposal::decode(data) {
             Ok(request) => request,
             Err(error) => {
@@ -409,10 +419,14 @@ impl Store {
                 return Ok(());
             }
         };
+
         // Another leader's entry invalidates the pending transactions, which did not see it.
         if self.inner.pipeline.lock().has_uncommitted() {
             self.end_term(ProposeError::LostLeadership);
         }
+
+        // An invalid entry is invalid on every manager, and is discarded. A disk error is local, so
+        // discarding the entry would make this replica diverge.
         match batch.replay(index, request) {
             Ok(()) => {}
             Err(ReplayError::Store(error @ StoreError::Disk(..))) => return Err(error),
@@ -429,6 +443,8 @@ impl Store {
         }
         self.inner.state.store(Arc::new(state));
         batch.publish_events(&self.inner.events);
+
+        // Callers are woken last, so that they can read their own writes.
         if batch.has_local_proposals {
             let waiters = self.inner.pipeline.lock().remove_applied();
             self.inner.capacity_freed.notify_one();
@@ -451,6 +467,7 @@ impl Store {
         let old = self.inner.state.load_full();
         let new = Arc::new(State::load(db, self.inner.cache_bytes)?);
         let membership = rows::read_membership(&new.view)?;
+
         // Only followers install snapshots, so any pending transaction has lost its leader.
         self.end_term(ProposeError::LostLeadership);
         *self.inner.membership.write() = membership.clone();

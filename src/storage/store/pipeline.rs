@@ -120,9 +120,11 @@ impl AppliedWaiters {
         drop(self.batches);
         if !self.callers.0.is_empty() {
             let first = self.callers.0.remove(0);
-            let (outcome, _others) = (Ok(()), self.callers);
             // If the receiver is gone, dropping the reply wakes the rest.
-            let _ = first.send(Reply { outcome, _others });
+            let _ = first.send(Reply {
+                outcome: Ok(()),
+                _others: self.callers,
+            });
         }
     }
 }
@@ -244,6 +246,7 @@ impl Pipeline {
             generation: self.generation,
             object_version,
         };
+
         for (sequence, changes) in self.applied.drain(..) {
             Arc::make_mut(&mut self.overlay).prune(&changes, sequence);
         }
@@ -265,10 +268,12 @@ impl Pipeline {
         tx_start: TxStart,
     ) -> Result<Outcome, ProposeError> {
         self.check_generation(tx_start)?;
+
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         Arc::make_mut(&mut self.overlay).apply_all(&tx.changes, sequence);
         self.pending_bytes += tx.bytes;
+
         let (reply, outcome) = oneshot::channel();
         self.pending.push_back(PendingTx {
             tx,
@@ -355,6 +360,7 @@ impl Pipeline {
             waiters.callers.0.extend(pending.dependents);
         }
         self.committed = 0;
+
         if self.pending.is_empty() {
             self.rebuild_overlay();
         }
@@ -376,6 +382,7 @@ impl Pipeline {
         }
         self.term = term;
         self.generation += 1;
+
         let mut replies = Vec::new();
         for pending in self.pending.drain(self.committed..) {
             self.pending_bytes -= pending.tx.bytes;

@@ -158,6 +158,7 @@ pub fn encode<'a>(
         encode_key(FIELD_ID, WireType::Varint, &mut out);
         encode_varint(id, &mut out);
     }
+
     for (action, table, payload) in changes {
         encode_key(FIELD_ACTION, WireType::LengthDelimited, &mut out);
         encode_varint(action_bytes(table, payload.len()) as u64, &mut out);

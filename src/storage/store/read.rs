@@ -88,6 +88,7 @@ impl State {
         let mut object = row
             .decode(key)
             .inspect_err(|error| db.record_corruption(error))?;
+
         if fill_cache {
             self.cache.share_spec(&mut object);
             let bytes = row.payload.len();
@@ -163,6 +164,7 @@ impl Reader<'_> {
             drop(any);
             object.map_or(Ok(()), &mut f)
         };
+
         match by {
             By::All => self.each_row(table, "", visit),
             By::IdPrefix(prefix) => self.each_row(table, prefix, visit),
@@ -203,6 +205,7 @@ impl Reader<'_> {
             Table::Config | Table::Secret => 1,
             _ => MULTI_GET_ROWS,
         };
+
         for ids in ids.chunks(chunk_rows) {
             let objects = self.multi_get(table, ids, fill_cache)?;
             // Skip dangling index entries; `swarm-db verify --index` reports them as corruption.
@@ -217,6 +220,7 @@ impl Reader<'_> {
             AnyObject::Task(task) if tables::task_matches(task, by) => f(object),
             _ => Ok(()),
         };
+
         match *by {
             By::DesiredState(state) => {
                 self.each_task_in_states(&|desired, _| desired == state as i32, visit)
@@ -248,6 +252,8 @@ impl Reader<'_> {
                 _ => Ok(()),
             }
         };
+
+        // If those services have a large share of all tasks, one scan is faster than lookups by ID.
         let summary = &self.state.summary;
         let services: Vec<_> = summary
             .task_counts_by_service()
@@ -257,6 +263,7 @@ impl Reader<'_> {
         if candidates * SCAN_ROWS_PER_LOOKUP > summary.count(Table::Task) {
             return self.each_row(Table::Task, "", visit);
         }
+
         let ids = self.candidate_tasks(services.iter().map(|(id, _)| *id))?;
         self.each_with_id(Table::Task, &ids, visit)
     }
@@ -276,6 +283,7 @@ impl Reader<'_> {
                 ids.push(rows::id_of(&key[1..])?.into());
             }
         }
+
         ids.sort();
         ids.dedup();
         Ok(ids)
@@ -303,6 +311,7 @@ impl Reader<'_> {
         if cache_misses.is_empty() {
             return Ok(results);
         }
+
         cache_misses.sort_unstable();
         let keys = cache_misses.iter().map(|(key, _)| key.as_slice());
         let stored = self.state.view.get_many(rows::family_of(table), keys)?;
@@ -334,6 +343,7 @@ impl Reader<'_> {
                 return Ok(entry.owner.clone());
             }
         }
+
         // Unique names are in memory. `Resource` objects can share a name, so they need the index
         // on disk.
         match rows::table_of(value) {
@@ -344,9 +354,12 @@ impl Reader<'_> {
 
     /// Returns the matching IDs in order, without duplicates. The selector must be valid.
     pub(crate) fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
+        if tables::is_unindexed(table, by) {
+            return self.unindexed_ids(by);
+        }
+
         let prefix = || by.key_prefix(table).ok_or(StoreError::InvalidFindBy);
         match by {
-            _ if tables::is_unindexed(table, by) => self.unindexed_ids(by),
             By::All => self.row_ids(table, ""),
             By::IdPrefix(prefix) => self.row_ids(table, prefix),
             By::Or(selectors) => {
@@ -400,6 +413,7 @@ impl Reader<'_> {
     ) -> Result<Vec<Id>, StoreError> {
         let id_of =
             |suffix: &[u8]| rows::id_of(suffix.get(skip_bytes..).unwrap_or_default()).map(Id::from);
+
         let stored = match by {
             // Each slot of a new service is looked up, and even an empty scan of RocksDB is slow.
             By::ServiceId(service_id) | By::Slot { service_id, .. }
@@ -410,10 +424,12 @@ impl Reader<'_> {
             _ => rows::index_suffixes(&self.state.view, &value)?,
         };
         let stored = stored.iter().map(Vec::as_slice);
+
         let mut changed = self.overlay_index(&value).peekable();
         if changed.peek().is_none() {
             return stored.map(id_of).collect();
         }
+
         let mut suffixes: BTreeSet<&[u8]> = stored.collect();
         for (key, entry) in changed {
             let suffix = &key[value.len()..];
@@ -515,10 +531,15 @@ impl Reader<'_> {
             changed.extend(overlay.rows_with_prefix(&prefix));
         }
         let mut changed = changed.into_iter().peekable();
-        let (view, family) = (&self.state.view, rows::family_of(table));
-        let mut stored = view.scan_prefix(family, &prefix, scan_fills_cache(table));
+
+        let family = rows::family_of(table);
+        let mut stored = self
+            .state
+            .view
+            .scan_prefix(family, &prefix, scan_fills_cache(table));
         loop {
             let next_stored = stored.next_row().map_err(StoreError::from)?;
+
             // Visit the changed rows up to the next stored key, or all of them if there is none.
             let is_next = |key: &[u8]| next_stored.is_none_or(|(stored_key, _)| key <= stored_key);
             let mut last_changed_key = None;
@@ -528,6 +549,7 @@ impl Reader<'_> {
                     f(key, MergedRow::Changed(object))?;
                 }
             }
+
             match next_stored {
                 None => return Ok(()),
                 // The overlay replaces or deletes this row.

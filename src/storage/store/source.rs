@@ -9,13 +9,14 @@ use crate::storage::records::{Query, Record, Stored, encoding};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::tables::{AnyObject, By, StoreObject};
 
-/// A view or a transaction, for decisions that are both made and explained.
+/// A view or a transaction. Code that is generic over this trait can make a decision inside a
+/// transaction, and explain the same decision from a read-only view.
 pub(crate) trait Source {
     fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError>;
 
     fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError>;
 
-    /// Returns true if a matching object passes `test`, and reads no further then.
+    /// Returns whether any matching object passes `test`. Stops reading at the first that does.
     fn any<T: StoreObject>(
         &self,
         by: By,
@@ -79,7 +80,13 @@ pub(crate) trait Source {
     /// Returns the salt of the hashes in the history's IDs, which is empty until that table exists.
     fn history_salt(&self) -> Result<String, StoreError> {
         let table = self.get::<Extension>(encoding::HISTORY_EXTENSION_ID)?;
-        let salt = table.and_then(|it| it.annotations().labels.get(encoding::SALT_LABEL).cloned());
+        let salt = table.and_then(|table| {
+            table
+                .annotations()
+                .labels
+                .get(encoding::SALT_LABEL)
+                .cloned()
+        });
         Ok(salt.unwrap_or_default())
     }
 

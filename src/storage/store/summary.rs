@@ -106,7 +106,8 @@ impl Summary {
 
     /// Applies a change and marks the affected records dirty.
     pub(crate) fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
-        let (table, action) = (change.table(), change.change.action);
+        let table = change.table();
+        let action = change.change.action;
         let count = self.counts.of_mut(table);
         match action {
             Action::Create => *count += 1,
@@ -114,12 +115,15 @@ impl Summary {
             Action::Update => {}
         }
         dirty.counts_changed |= action != Action::Update;
+
         if action == Action::Create
             && table.has_unique_names()
             && !keys::is_history_row(&change.row)
         {
             self.id_filter.add(&change.row);
         }
+
+        // Invalidate the caches about down nodes. The next reader fills them again.
         let mut node_versions = change.change.versions().filter_map(Node::from_any);
         if node_versions.any(|node| is_down(node)) {
             self.down_node_ids = Arc::default();
@@ -129,10 +133,12 @@ impl Summary {
         if versions.any(|object| self.may_run_on_down_node(object)) {
             self.running_on_down_nodes = Arc::default();
         }
+
         self.apply_names(change, dirty);
         if table == Table::Task {
             self.apply_task(&change.change, dirty);
         }
+
         if let AnyObject::Service(service) = &change.change.object {
             let id = service.id.as_str();
             if action == Action::Remove && self.has_tasks(id) {
@@ -169,12 +175,14 @@ impl Summary {
                 None => self.names.remove(&key.plain).is_some(),
             };
         }
+
         // The record's key includes the creation time, so a new creation time moves the record.
         let old = change.change.old.as_ref();
         let moved = old.filter(|old| created_at(old) != created_at(object));
         if let Some(old) = moved {
             dirty.names.insert(auxiliary::names_key(old), Vec::new());
         }
+
         if changed || moved.is_some() {
             let keys = match change.change.action {
                 Action::Remove => Vec::new(),
@@ -199,12 +207,14 @@ impl Summary {
         {
             return;
         }
+
         if let Some(old) = old {
             self.task_totals.remove(old);
         }
         if let Some(new) = new {
             self.task_totals.add(new);
         }
+
         // The service is almost always unchanged, so one edit suffices.
         match (old, new) {
             (Some(old), Some(new)) if old.service_id == new.service_id => {
@@ -236,6 +246,7 @@ impl Summary {
         let name_count = tasks.names.len();
         edit(Arc::make_mut(tasks));
         let edited = Arc::clone(tasks);
+
         if edited.counts.total() == 0 {
             for name in &edited.names {
                 self.service_names
@@ -278,15 +289,18 @@ impl Summary {
     pub(crate) fn services_for_name_prefix(&self, prefix: &str) -> Vec<Id> {
         let mut service_ids: Vec<Id> = self.names_overflowed.iter().cloned().collect();
         let starting_at = |name: &str| self.service_names.range((Id::from(name), Id::from(""))..);
+
         // Either the service's name starts with the prefix ...
         let entries = starting_at(prefix).take_while(|(name, _)| name.starts_with(prefix));
         service_ids.extend(entries.map(|(_, id)| id.clone()));
+
         // ... or the prefix starts with the service's name and a dot.
         for (dot, _) in prefix.match_indices('.') {
             let name = &prefix[..dot];
             let entries = starting_at(name).take_while(|(other, _)| other.as_ref() == name);
             service_ids.extend(entries.map(|(_, id)| id.clone()));
         }
+
         service_ids.sort_unstable();
         service_ids.dedup();
         service_ids
@@ -298,6 +312,7 @@ impl Summary {
             counts: auxiliary::read_table_counts(view)?,
             ..Summary::default()
         };
+
         let mut service_ids = BTreeSet::new();
         for table in Table::ALL {
             auxiliary::each_name_record(view, table, |id, names| {
@@ -313,6 +328,7 @@ impl Summary {
                 }
             })?;
         }
+
         auxiliary::each_service_tasks(view, |id, tasks| {
             let id = Id::from(id);
             summary.task_totals.add_all(&tasks.counts);

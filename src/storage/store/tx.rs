@@ -165,6 +165,7 @@ impl Tx {
     pub fn create<T: StoreObject>(&mut self, object: T) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
         self.check_create(&T::into_any(object.clone()))?;
+
         if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
             let meta = Arc::make_mut(&mut object)
                 .meta_mut()
@@ -174,6 +175,7 @@ impl Tx {
             meta.created_at = meta.created_at.or(Some(now));
             meta.updated_at = Some(now);
         }
+
         let payload = Bytes::from(object.encode_to_vec());
         self.record(Action::Create, T::into_any(object.clone()), payload, None)?;
         Ok(object)
@@ -203,6 +205,7 @@ impl Tx {
     fn replace<T: StoreObject>(&mut self, object: T, is_owner: bool) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
         let old = self.check_update(&T::into_any(object.clone()))?;
+
         if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
             let old_meta = old.meta().copied().unwrap_or_default();
             let stored = old_meta.version.unwrap_or_default().index;
@@ -217,6 +220,7 @@ impl Tx {
             meta.updated_at = Some(now);
             meta.created_at = meta.created_at.or(old_meta.created_at);
         }
+
         let payload = Bytes::from(object.encode_to_vec());
         let stored = T::into_any(object.clone());
         if let (AnyObject::Task(old), AnyObject::Task(new)) = (&old, &stored)
@@ -227,6 +231,7 @@ impl Tx {
                 "only the orchestrator sets desired states",
             ));
         }
+
         self.record(Action::Update, stored, payload, Some(old))?;
         Ok(object)
     }
@@ -255,7 +260,7 @@ impl Tx {
         self.create(row).map(drop)
     }
 
-    /// Creates or replaces a record, and keeps the fields that this release does not know. Fails
+    /// Creates or replaces a record, and keeps the fields that this version does not know. Fails
     /// with [`StoreError::Undecodable`] rather than lose an irreplaceable record.
     pub fn put_record<R: Record>(&mut self, record: &R, key: R::Key<'_>) -> Result<(), StoreError> {
         self.ensure_table(R::TABLE)?;
@@ -263,6 +268,7 @@ impl Tx {
         let old = self.reader().get(Table::Resource, &id)?;
         let old = old.as_ref().and_then(encoding::row_of::<R>);
         let new = encoding::row(record, id, old)?;
+
         match old {
             // The event of an update would keep the old row in memory, with its data.
             Some(_) if R::TABLE == RecordTable::History => self.delete::<Resource>(&new.id)?,
@@ -309,13 +315,15 @@ impl Tx {
                 "cannot delete extension because objects of this type exist in the data store",
             ));
         }
-        // Replay needs only the ID. Without the data, the entry takes little of a full disk, and has
-        // room for the history's copy.
+
+        // Replay needs only the ID. Without the data, the log entry is small enough for a nearly full
+        // disk, and leaves room for the copy of that data in the history.
         let mut sent = old.clone();
         if let Some(data) = sent.data_mut() {
             *data = Vec::new();
         }
         let payload = Bytes::from(sent.encode());
+
         // Many such removals fit into one entry, and nothing reads the data of a history row.
         let old = if old.is_history() { sent } else { old };
         self.record(Action::Remove, old.clone(), payload, Some(old))
@@ -330,6 +338,7 @@ impl Tx {
         {
             return Err(shortage.refusal().into());
         }
+
         self.check_kind(object)?;
         if table.has_unique_names() && !object.is_history() {
             let name = object.name().unwrap_or_default();
@@ -338,6 +347,7 @@ impl Tx {
                 return Err(StoreError::NameConflict);
             }
         }
+
         if self.reader().exists(table, object.id())? {
             return Err(StoreError::Exist);
         }
@@ -347,8 +357,10 @@ impl Tx {
     /// Validates an update and returns the stored object. The order of the checks determines which
     /// error is returned.
     fn check_update(&self, object: &AnyObject) -> Result<AnyObject, StoreError> {
-        let (table, id) = (object.table(), object.id());
+        let table = object.table();
+        let id = object.id();
         self.check_kind(object)?;
+
         // Replay must match SwarmKit, which does not check the name of an updated `Resource`.
         let must_check_name = match table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
@@ -361,6 +373,7 @@ impl Tx {
                 return Err(StoreError::NameConflict);
             }
         }
+
         self.reader().get(table, id)?.ok_or(StoreError::NotExist)
     }
 
@@ -424,17 +437,19 @@ impl Tx {
             _ => object.index_keys()?,
         };
         let index = index_changes(&object, &before.unwrap_or_default(), &after);
+
         let bytes = proposal::change_bytes(table, payload.len());
         let change = TxChange {
             row: keys::row(table, object.id()).into(),
             change: Arc::new(Change {
                 action,
-                old: old.filter(|_| action == Action::Update),
+                old: if action == Action::Update { old } else { None },
                 object,
             }),
             payload,
             index,
         };
+
         self.own_overlay.apply(&change, OWN_SEQUENCE);
         self.changes.push(change);
         self.bytes += bytes;
@@ -504,12 +519,14 @@ impl Tx {
         if second.iter().any(|change| touched.contains(&change.row)) {
             return None;
         }
+
         let mut mode = self.mode.clone();
         if let Mode::Propose(Some(stamp)) = &mut mode {
             stamp.version += 1;
         }
         let mut pending = Overlay::clone(&self.pending);
         pending.apply_all(first, OWN_SEQUENCE);
+
         let mut rest = Tx::new(self.state.clone(), Arc::new(pending), mode);
         rest.bytes += self.bytes - savepoint.bytes;
         rest.changes = self.roll_back(savepoint);
@@ -534,6 +551,7 @@ fn index_changes(
     before: &KeyList,
     after: &KeyList,
 ) -> Vec<(IndexKey, Option<Id>)> {
+    // Both lists are sorted, so one merge finds all differences.
     let mut changes = Vec::new();
     let mut owner = None;
     let mut before = before.iter().peekable();

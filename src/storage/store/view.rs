@@ -117,6 +117,7 @@ impl ReadTx {
         if let Some(counts) = cached.get() {
             return Ok(counts);
         }
+
         let mut counts = RunningOnDownNodes::new();
         for node_id in self.down_node_ids()? {
             self.each::<Task>(By::NodeId(node_id.clone()), |task| {
@@ -135,9 +136,12 @@ impl ReadTx {
         if let Some(ids) = cached.get() {
             return Ok(ids);
         }
+
         let mut ids = Vec::new();
         self.each::<Node>(By::All, |node| {
-            ids.extend(is_down(node).then(|| node.id.clone()))
+            if is_down(node) {
+                ids.push(node.id.clone());
+            }
         })?;
         Ok(cached.get_or_init(|| ids))
     }

@@ -90,6 +90,7 @@ impl ServiceTasks {
     /// Counts a task and records the service name from which its name is derived.
     pub(crate) fn add(&mut self, task: &Task) {
         self.counts.add(task);
+
         let Some(name) = service_name(task).map(lower) else {
             return;
         };

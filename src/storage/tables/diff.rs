@@ -69,10 +69,13 @@ pub(in crate::storage) fn diff_table(
     f: &mut impl FnMut(Table, Difference) -> ControlFlow<()>,
 ) -> Result<Option<Vec<DiffSummary>>, StoreError> {
     let mut summaries = BTreeMap::new();
-    let (mut old_rows, mut new_rows) = (rows::scan(first, table), rows::scan(second, table));
+    let mut old_rows = rows::scan(first, table);
+    let mut new_rows = rows::scan(second, table);
     let mut old = next_row(first, &mut old_rows)?;
     let mut new = next_row(second, &mut new_rows)?;
+
     loop {
+        // Take the row with the smaller key, or both rows if their keys are equal.
         let order = match (&old, &new) {
             (None, None) => return Ok(Some(summaries.into_values().collect())),
             (Some(_), None) => Ordering::Less,
@@ -81,6 +84,7 @@ pub(in crate::storage) fn diff_table(
         };
         let old_row = old.take_if(|_| order.is_le());
         let new_row = new.take_if(|_| order.is_ge());
+
         let name = table_name_of_row(table, || {
             let (key, row) = new_row.as_ref().or(old_row.as_ref())?;
             row.as_ref().ok()?.decode(key).ok()
@@ -92,6 +96,7 @@ pub(in crate::storage) fn diff_table(
                 return Ok(None);
             }
         }
+
         if old_row.is_some() {
             old = next_row(first, &mut old_rows)?;
         }
@@ -117,6 +122,7 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut DiffSummary) -> Vec<Dif
         summary.same += 1;
         return Vec::new();
     }
+
     let decoded = |row: &KeyedRow, side| {
         let (key, row) = row.as_ref()?;
         let row = row.as_ref().map_err(Clone::clone);
@@ -127,6 +133,7 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut DiffSummary) -> Vec<Dif
         }))
     };
     let have_same_unknown_fields = || unknown_fields(old) == unknown_fields(new);
+
     match (decoded(old, Side::First), decoded(new, Side::Second)) {
         // Equal objects can differ in bytes, because Docker Engines encode maps in random order.
         (Some(Ok(old)), Some(Ok(new))) if old == new && have_same_unknown_fields() => {
@@ -153,7 +160,7 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut DiffSummary) -> Vec<Dif
     }
 }
 
-/// Describes the fields of a row that this release does not know.
+/// Describes the fields of a row that this version does not know.
 fn unknown_fields(row: &KeyedRow) -> Vec<String> {
     let mut fields = UnknownFields::default();
     if let Some((key, Ok(row))) = row

@@ -273,6 +273,7 @@ pub(crate) fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> 
         .get(1)
         .and_then(|number| Index::from_repr(*number))
         .map_or(DiskEncoding::Hashed, Index::disk_encoding);
+
     let mut key = Vec::with_capacity(TYPICAL_KEY_BYTES);
     key.extend_from_slice(head);
     match encoding {

@@ -77,6 +77,7 @@ pub(crate) fn put(
     header[..8].copy_from_slice(&index.to_be_bytes());
     // Requests are far smaller than 4 GiB, and so is every object in one.
     header[8..].copy_from_slice(&(payload.len() as u32).to_be_bytes());
+
     let context = [family.name().as_bytes(), key];
     let sealed = changes.db().sealer().seal(&context, &header, payload);
     let sealed = sealed.map_err(|error| {
@@ -102,10 +103,12 @@ pub(crate) fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, S
             db.path().display()
         ))
     };
+
     let opened = db
         .sealer()
         .open(&[family.name().as_bytes(), key], HEADER_BYTES, sealed)
         .map_err(|error| corrupt(error.to_string()))?;
+
     let (index, length) = opened.header.split_at(8);
     let index = index.try_into().map_or(0, u64::from_be_bytes);
     let length = length.try_into().map_or(0, u32::from_be_bytes);
@@ -228,9 +231,14 @@ pub(crate) fn put_membership(
         |error: String| StoreError::inaccessible(format!("cannot store the membership: {error}"));
     let record = MembershipRecord {
         conf_state: membership.conf_state.encode_to_vec(),
-        members: Vec::from_iter(membership.members.iter().map(RaftMember::encode_to_vec)),
+        members: membership
+            .members
+            .iter()
+            .map(RaftMember::encode_to_vec)
+            .collect(),
         removed: membership.removed.clone(),
     };
+
     let bytes = codec::encode(&record).map_err(|error| disk_error(error.to_string()))?;
     let sealed = changes.db().sealer().seal(&MEMBERSHIP_CONTEXT, &[], &bytes);
     let sealed = sealed.map_err(|error| disk_error(error.to_string()))?;

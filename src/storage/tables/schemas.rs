@@ -39,6 +39,7 @@ pub(crate) fn index_keys(
     if table == Table::Resource && id.starts_with(HISTORY_ID_PREFIX) {
         return Ok(KeyList::default());
     }
+
     let mut keys = KeyList::preallocated();
     if let Some(name) = object.indexed_name() {
         let id_in_key = (!table.has_unique_names()).then_some(id);
@@ -46,6 +47,7 @@ pub(crate) fn index_keys(
             put_text(value, &lower(&name))
         });
     }
+
     let mut sink = KeySink { table, id, keys };
     for entry in object.annotations().iter().flat_map(|a| &a.indices) {
         sink.add(Index::Custom, |value| {
@@ -54,6 +56,7 @@ pub(crate) fn index_keys(
         });
     }
     object.add_extra_index_keys(&mut sink)?;
+
     sink.keys.sort();
     Ok(sink.keys)
 }
@@ -155,6 +158,7 @@ impl Schema for Service {
         for network in networks {
             keys.text(Index::Network, &network.target);
         }
+
         if let Some(runtime) = runtime_name(spec.task()) {
             keys.text(Index::Runtime, &runtime);
         }

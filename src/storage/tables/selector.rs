@@ -126,7 +126,8 @@ pub(crate) fn is_unindexed(table: Table, by: &By) -> bool {
 /// Returns true if a task matches a selector for which [`is_unindexed`] holds.
 pub(crate) fn task_matches(task: &Task, by: &By) -> bool {
     let container = task.spec().container();
-    let (secrets, configs) = (&container.secrets, &container.configs);
+    let secrets = &container.secrets;
+    let configs = &container.configs;
     match by {
         By::NodeId(id) => task.node_id == *id,
         By::Name(name) => lower(&task_name(task)) == lower(name),

@@ -71,6 +71,7 @@ impl AdminService {
             .members
             .iter()
             .find(|member| member.node_id == self.node_id);
+
         StatusResponse {
             host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
             node_id: self.node_id.clone(),
@@ -146,6 +147,7 @@ impl Admin for AdminService {
         request: Request<CreateBackupRequest>,
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
         require_control_socket(&request)?;
+
         let request = request.into_inner();
         let passphrase = Some(&request.passphrase).filter(|bytes| !bytes.is_empty());
         let passphrase = passphrase.map(|bytes| Passphrase::new(bytes)).transpose();
@@ -154,6 +156,7 @@ impl Admin for AdminService {
         let directory = requested_directory(request.directory);
         // Reject an invalid request before opening the stream.
         self.backups.directory(directory.clone())?;
+
         let (sender, receiver) = mpsc::channel(BACKUP_EVENTS_MAX);
         let backups = self.backups.clone();
         tokio::spawn(async move {
@@ -171,6 +174,7 @@ impl Admin for AdminService {
                 () = sender.closed() => return,
                 result = backups.create(directory, passphrase, observe) => result,
             };
+
             let final_event = match result {
                 Ok(written) => {
                     let manifest = (!written.is_sealed()).then_some(&written.manifest);
@@ -279,6 +283,7 @@ pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
         BackupStatus::Partial => ("partial", String::new()),
         BackupStatus::Unusable(reason) => ("unusable", reason.clone()),
     };
+
     BackupInfo {
         path: listed.path.display().to_string(),
         state: state.to_owned(),
@@ -290,7 +295,8 @@ pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
 }
 
 fn backup_schedule(backups: &Backups) -> BackupSchedule {
-    let (options, state) = (backups.options(), backups.state());
+    let options = backups.options();
+    let state = backups.state();
     let directory = options.directory.as_ref();
     let (error, error_unix_seconds) = state.error.unwrap_or_default();
     BackupSchedule {

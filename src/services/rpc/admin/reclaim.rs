@@ -22,7 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Reclaims space whenever the store has changed and become quiet, until `stop` is cancelled.
 pub(crate) async fn run(store: Store, stop: CancellationToken) {
-    let (mut applied_index, mut index_at_last_pass) = (store.applied(), 0);
+    let mut applied_index = store.applied();
+    let mut index_at_last_pass = 0;
     let mut next_pass_at = Instant::now();
     while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await {
         let previous_index = std::mem::replace(&mut applied_index, store.applied());
@@ -33,13 +34,16 @@ pub(crate) async fn run(store: Store, stop: CancellationToken) {
         {
             continue;
         }
+
         index_at_last_pass = applied_index;
-        let (store, stop) = (store.clone(), stop.clone());
+        let store = store.clone();
+        let stop = stop.clone();
         match blocking(move || store.reclaim_space(&|| stop.is_cancelled())).await {
             Ok(true) => tracing::info!(elapsed = ?start.elapsed(), "reclaimed database space"),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "failed to reclaim database space"),
         }
+
         next_pass_at = Instant::now() + PAUSE_MAX.min(start.elapsed() * PAUSE_FACTOR);
     }
 }
