@@ -253,7 +253,7 @@ impl Reader<'_> {
             }
         };
 
-        // If those services have a large share of all tasks, one scan is faster than lookups by ID.
+        // If the matching services have many of the tasks, one scan is faster than lookups by ID.
         let summary = &self.state.summary;
         let services: Vec<_> = summary
             .task_counts_by_service()

@@ -83,7 +83,8 @@ impl Comparison {
     /// Compares the states of all members. A hash needs a majority of all, not just of those that
     /// responded.
     pub(crate) fn of<'a>(states: impl IntoIterator<Item = &'a MemberState>) -> Comparison {
-        let (mut members, mut any_corrupt) = (0, false);
+        let mut members = 0;
+        let mut any_corrupt = false;
         let mut counts = BTreeMap::<StateHash, usize>::new();
         for state in states {
             members += 1;
@@ -93,6 +94,7 @@ impl Comparison {
                 MemberState::Unknown(_) => {}
             }
         }
+
         if counts.len() < 2 && !any_corrupt {
             return Comparison::Same;
         }
@@ -158,6 +160,8 @@ impl ConsistencyCheck {
         if members.len() < 2 {
             return Ok(INTERVAL);
         }
+
+        // The local hash comes first, because it reveals the marker's index.
         let index_before_marker = store.applied();
         store
             .propose_hash_marker()
@@ -167,6 +171,7 @@ impl ConsistencyCheck {
             .after(index_before_marker, LOCAL_HASH_TIMEOUT)
             .await;
         let local = local.ok_or("timed out hashing the local state")?;
+
         let local = &local;
         let requests = members.iter().map(|member| async move {
             if member.raft_id != self.group.raft_id() {
@@ -178,6 +183,7 @@ impl ConsistencyCheck {
             }
         });
         let states = join_all(requests).await;
+
         let comparison = Comparison::of(&states);
         let by_member: Vec<_> = members.iter().zip(&states).collect();
         let report = report(local.index, comparison, &by_member);
@@ -259,6 +265,7 @@ fn report(
             differs: comparison.contradicts(state),
         }
     });
+
     ConsistencyReport {
         index,
         unix_seconds: time::now().seconds,
@@ -278,6 +285,7 @@ fn log_report(comparison: Comparison, report: &ConsistencyReport) {
         format!("{}: {hash_or_error}", member.node_id)
     });
     let states = states.collect::<Vec<_>>().join("; ");
+
     if comparison == Comparison::Same {
         tracing::info!(index, states, "consistency check passed");
     } else {
@@ -352,6 +360,7 @@ async fn request_hash(security: Arc<SecurityConfig>, addr: String, index: u64) -
             .map(Response::into_inner)
             .map_err(|status| status.message().to_owned())
     };
+
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
     member_state(response.unwrap_or_else(|_| Err("request timed out".to_owned())))
 }

@@ -34,12 +34,13 @@ impl Diagnostics {
         let raft = self.member.status();
         let leader = raft.members.iter().find(|member| member.leader);
         let mut opaque_peers = self.peers.opaque_peers();
-        let members = raft
+        let members: Vec<_> = raft
             .members
             .iter()
-            .map(|member| self.member_status(&raft, member, opaque_peers.remove(&member.addr)));
-        let members = Vec::from_iter(members);
+            .map(|member| self.member_status(&raft, member, opaque_peers.remove(&member.addr)))
+            .collect();
         opaque_peers.retain(|_, peer| *peer == OpaquePeer::Untrusted);
+
         let cluster = self.store.view(default_cluster).ok().flatten();
         StatusResponse {
             is_leader: raft.is_leader,
@@ -93,6 +94,7 @@ impl Diagnostics {
             (false, Some(OpaquePeer::Untrusted)) => Fault::Untrusted,
             _ => Fault::None,
         };
+
         // An unreadable node must not keep the status from reporting the corruption.
         let node = self.store.view(|tx| tx.get::<Node>(&member.node_id));
         let node = node.ok().flatten();
@@ -104,6 +106,7 @@ impl Diagnostics {
         let name = host.as_deref().map(naming::node_display_name);
         let demoted = node.filter(|node| node.spec().desired_role() == NodeRole::Worker);
         let demoted_at = demoted.and_then(|node| node.meta().updated_at);
+
         MemberStatus {
             raft_id: member.raft_id,
             node_id: member.node_id.clone(),
