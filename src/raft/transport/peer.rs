@@ -491,6 +491,7 @@ mod tests {
     use crate::api::types::RaftMember;
     use crate::identity::testutil::TestCluster;
     use crate::raft::membership::Members;
+    use crate::raft::testutil::TIMEOUT;
     use crate::raft::transport::testutil::directory;
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::testutil::TestStore;
@@ -532,6 +533,26 @@ mod tests {
         drop(transport);
         tokio::task::yield_now().await;
         assert!(!sending.is_finished());
+    }
+
+    #[tokio::test]
+    async fn reconnects_to_a_failing_peer_back_off() {
+        let cluster = TestCluster::new();
+        let security = cluster.node("one", Role::Manager).security;
+        let store = TestStore::new();
+        let (transport, _attach) = Transport::new(directory(1), security, store.store(), None);
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+
+        let started = Instant::now();
+        let _peer = Peer::start(transport.shared.clone(), 2, &addr);
+        for _ in 0..5 {
+            let accepted = tokio::time::timeout(TIMEOUT, listener.accept()).await;
+            drop(accepted.expect("the peer is dialed again").unwrap());
+        }
+
+        // A slow machine only lengthens the four delays.
+        assert!(started.elapsed() >= Duration::from_millis(50 + 100 + 200 + 400));
     }
 
     #[test]

@@ -132,6 +132,33 @@ async fn install_syncs_the_database_then_its_name_then_the_log() {
     assert_syncs(&order, || open_stores(&state_dir));
 }
 
+/// RocksDB syncs its table files and its manifest. A power loss may take anything else.
+#[tokio::test]
+async fn activated_snapshot_is_complete_in_its_synced_files() {
+    let (_dir, state_dir) = member_with_accepted_snapshot().await;
+    let options = DbOptions::default();
+    let number = active::FIRST_NUMBER;
+    let old = Db::open(
+        &active::database_path(&state_dir, number),
+        &ring(),
+        &options,
+    )
+    .unwrap();
+    let new = build_accepted(&state_dir, number, old.sealer(), options, &|| true).unwrap();
+
+    // Copy the files while the database is open, because closing it would sync.
+    let survivor = tempfile::tempdir().unwrap();
+    for file in new.files_to_back_up().unwrap() {
+        fs::copy(&file, survivor.path().join(file.file_name().unwrap())).unwrap();
+    }
+
+    let db = Db::open(survivor.path(), &ring(), &options).unwrap();
+    let store = Store::open(Arc::new(db)).unwrap();
+    assert_eq!(store.applied(), 1000);
+    let (configs, tasks) = objects_of(&store);
+    assert_eq!((configs.len(), tasks.len()), (400, 400));
+}
+
 /// Returns the concatenated chunks and their count.
 fn concat_chunks(outgoing: &OutgoingSnapshot) -> (Vec<u8>, usize) {
     let (mut encoded, mut count) = (Vec::new(), 0);

@@ -8,6 +8,7 @@ mod cache;
 mod cluster;
 mod disk;
 mod grey_failures;
+mod guarantees;
 mod random;
 mod script;
 mod stalls;
