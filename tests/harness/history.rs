@@ -88,7 +88,6 @@ struct Shared {
     started: Instant,
     /// The start of every register's name, unique to this run.
     name_prefix: String,
-    call_limit: u64,
     /// Pause between the calls of one caller.
     interval: Duration,
     calls_started: AtomicU64,
@@ -112,19 +111,13 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `per_manager` callers at each manager, which make `call_limit` calls in total.
+    /// Starts `per_manager` callers at each manager, which run until [`Load::stop`].
     /// If a manager serves the Docker API, every second caller uses that.
-    pub fn start(
-        nodes: &[Swarmd],
-        per_manager: usize,
-        call_limit: usize,
-        interval: Duration,
-    ) -> Load {
+    pub fn start(nodes: &[Swarmd], per_manager: usize, interval: Duration) -> Load {
         let endpoints: Vec<Vec<Endpoint>> = nodes.iter().map(Endpoint::all_of).collect();
         let shared = Arc::new(Shared {
             started: Instant::now(),
             name_prefix: swarm_manager::api::ids::new_id(),
-            call_limit: call_limit as u64,
             interval,
             calls_started: AtomicU64::new(0),
             next_value: AtomicU64::new(0),
@@ -148,9 +141,9 @@ impl Load {
         }
     }
 
-    /// Returns true while any caller is running.
-    pub fn is_running(&self) -> bool {
-        self.callers.iter().any(|caller| !caller.is_finished())
+    /// Returns the number of calls that have begun.
+    pub fn calls_started(&self) -> usize {
+        self.shared.calls_started.load(Ordering::Relaxed) as usize
     }
 
     /// Returns the number of writes acknowledged through one manager.
@@ -199,7 +192,7 @@ impl Load {
         History { calls, watches }
     }
 
-    /// Stops the callers early.
+    /// Stops the callers.
     pub fn stop(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
@@ -237,9 +230,6 @@ impl Caller {
                 continue;
             }
             let call = self.shared.calls_started.fetch_add(1, Ordering::Relaxed);
-            if call >= self.shared.call_limit {
-                return;
-            }
             let key = call / CALLS_PER_KEY + rand::rng().random_range(0..ACTIVE_KEYS);
             self.last_seen.retain(|old, _| old + ACTIVE_KEYS > key);
             self.random_call(key).await;

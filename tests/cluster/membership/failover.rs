@@ -2,7 +2,7 @@
 
 use crate::harness::members::{
     PROCESS_EXECUTOR, config_spec, id_of, kill_together, leader_of, reachable_voters, start_joiner,
-    status, wait_acknowledged, wait_converged,
+    status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::{EXIT_NO_LEADER, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, eventually, pace_writer, scaled, wait_for};
@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{ConfigSpec, CreateConfigRequest, ListConfigsRequest};
+use swarm_manager::services::rpc::control::METADATA_READ;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 
 /// Starts three managers. Unlike with `start_managers`, they keep their join flags for restarts.
@@ -50,13 +52,23 @@ pub async fn try_create_config(
     control.create_config(request).await.map(drop)
 }
 
+/// Returns the names of the configs in the leader's store, asking through `node`.
 pub async fn config_names(node: &Swarmd) -> BTreeSet<String> {
+    list_config_names(node, MetadataMap::new()).await
+}
+
+/// Returns the names of the configs in the store of `node` itself.
+async fn local_config_names(node: &Swarmd) -> BTreeSet<String> {
+    let mut metadata = MetadataMap::new();
+    metadata.insert(METADATA_READ, MetadataValue::from_static("local"));
+    list_config_names(node, metadata).await
+}
+
+async fn list_config_names(node: &Swarmd, metadata: MetadataMap) -> BTreeSet<String> {
     let response = eventually("list configs", || async {
-        let response = node
-            .control()
-            .await
-            .list_configs(ListConfigsRequest::default())
-            .await;
+        let mut request = tonic::Request::new(ListConfigsRequest::default());
+        *request.metadata_mut() = metadata.clone();
+        let response = node.control().await.list_configs(request).await;
         response.map_err(|status| status.to_string())
     });
     let configs = response.await.into_inner().configs;
@@ -318,8 +330,9 @@ mod counted {
             "{} writes; next write after each kill: {write_gaps:?}",
             acknowledged.len()
         );
+        wait_applied(&nodes);
         for node in &nodes {
-            let names = config_names(node).await;
+            let names = local_config_names(node).await;
             let lost: Vec<&String> = acknowledged
                 .iter()
                 .filter(|name| !names.contains(*name))

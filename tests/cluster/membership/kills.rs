@@ -55,7 +55,7 @@ mod slow {
         #[ignore = "slow: make soak"]
         async fn random_kills_under_load() {
             let mut group = Group::start(3).await;
-            let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, usize::MAX, CALL_INTERVAL);
+            let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, CALL_INTERVAL);
             let mut slowest = Duration::ZERO;
             for _ in 0..short_or_full(10, 100) {
                 let (victim, delay) = {

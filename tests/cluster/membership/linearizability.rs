@@ -12,6 +12,8 @@ use rand::seq::IndexedRandom as _;
 use std::time::{Duration, Instant};
 
 const CALLERS_PER_MANAGER: usize = 8;
+/// The writes that a history has at least under each of three leaders.
+const WRITES_PER_TERM: usize = 60;
 /// The delay between a caller's requests.
 const CALL_INTERVAL: Duration = Duration::from_millis(1);
 /// The delay between faults.
@@ -100,22 +102,58 @@ async fn inject_fault(group: &mut Group) {
     tokio::time::sleep(FAULT_INTERVAL).await;
 }
 
-async fn assert_linearizable_under_faults(manager_count: usize, call_limit: usize) {
+async fn assert_linearizable_under_faults(manager_count: usize, call_count: usize) {
     let mut group = Group::start_with_docker_api(manager_count).await;
-    let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, call_limit, CALL_INTERVAL);
+    let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, CALL_INTERVAL);
+
+    // Random faults may spare the leader, so first replace it twice, with writes in each term.
+    wait_for_writes(&load, manager_count).await;
+    let leader = group.wait_leader().await;
+    group.kill_and_restart(leader).await;
+    wait_for_writes(&load, manager_count).await;
+
+    let leader = group.wait_leader().await;
+    let others: Vec<usize> = (0..manager_count)
+        .filter(|other| *other != leader)
+        .collect();
+    group.network().set_links_of(leader, Link::Lost);
+    group.wait_leader_among(&others).await;
+    wait_for_writes(&load, manager_count).await;
+    group.network().heal();
+
+    let last_call = load.calls_started() + call_count;
     let mut faults = 0;
-    while load.is_running() {
+    while load.calls_started() < last_call {
         inject_fault(&mut group).await;
         faults += 1;
     }
+
+    load.stop();
     group.wait_converged().await;
     println!("{manager_count} managers, {faults} faults");
     assert_linearizable(load.finish().await);
 }
 
+/// Waits until [`WRITES_PER_TERM`] further writes have been acknowledged.
+async fn wait_for_writes(load: &Load, manager_count: usize) {
+    let total = || -> usize {
+        (0..manager_count)
+            .map(|manager| load.acknowledged(manager))
+            .sum()
+    };
+    let target = total() + WRITES_PER_TERM;
+    eventually("writes are acknowledged", || async {
+        match target.saturating_sub(total()) {
+            0 => Ok(()),
+            missing => Err(format!("{missing} are missing")),
+        }
+    })
+    .await;
+}
+
 /// Starts a light workload that runs until it is stopped.
 async fn start_light_load(group: &Group) -> Load {
-    let load = Load::start(&group.nodes, 2, usize::MAX, Duration::from_millis(5));
+    let load = Load::start(&group.nodes, 2, Duration::from_millis(5));
     wait_for_creates(&load, 1).await;
     load
 }

@@ -82,6 +82,11 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     write(&group, old_leader, "before").await;
     group.network().set_links_of(old_leader, Link::Lost);
     let cut_at = Instant::now();
+
+    // It still believes that it leads, but cannot know that its data is current.
+    let early = list_configs(&group, old_leader, Duration::from_millis(500)).await;
+    assert!(early.is_err(), "the isolated leader answered {early:?}");
+
     let new_leader = group.wait_leader_among(&others(old_leader)).await;
     write(&group, new_leader, "after").await;
     assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
