@@ -27,19 +27,19 @@ use crate::raft::membership::start_mode::OpaquePeer;
 
 pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
-/// The feature level of this release. It rises with features that all managers must support.
+/// The feature level of this version. It rises with features that all managers must support.
 pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_TRIM;
 /// The feature level of version 0.7, which fills in `{{secret "db" | trim}}`.
 pub(crate) const FEATURE_LEVEL_TRIM: u32 = 6;
-/// The feature level of release 0.6, which honours `swarmmanager.pull-first`.
+/// The feature level of version 0.6, which honours `swarmmanager.pull-first`.
 pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
 /// The feature level of secrets and node labels in environment variables.
 pub(crate) const FEATURE_LEVEL_LOOKUPS: u32 = 5;
-/// The feature level of release 0.5, which honours `swarmmanager.max-unavailable`.
+/// The feature level of version 0.5, which honours `swarmmanager.max-unavailable`.
 pub(crate) const FEATURE_LEVEL_BUDGET: u32 = 4;
 /// The feature level of the pause after a restore, and of placeholders.
 pub(crate) const FEATURE_LEVEL_RESTORE: u32 = 4;
-/// The feature level that every release supports.
+/// The feature level that every version supports.
 pub(crate) const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.
 pub(crate) const HEALTH_SERVICE: &str = "Raft";
@@ -262,21 +262,21 @@ impl PeerDirectory {
     }
 }
 
-/// The version and feature level of a release.
-pub(crate) struct Release {
+/// The version and feature level of a program.
+pub(crate) struct Version {
     /// The package version.
     pub version: String,
     /// The highest supported feature level.
     pub feature_level: u32,
 }
 
-/// Returns the running release.
-pub(crate) fn release() -> Release {
+/// Describes the running program.
+pub(crate) fn running_version() -> Version {
     #[cfg(feature = "failpoints")]
-    if let Some(other) = release_override() {
+    if let Some(other) = version_override() {
         return other;
     }
-    Release {
+    Version {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: FEATURE_LEVEL,
     }
@@ -284,10 +284,10 @@ pub(crate) fn release() -> Release {
 
 /// Reads `version:level` from the environment, for upgrade tests.
 #[cfg(feature = "failpoints")]
-fn release_override() -> Option<Release> {
+fn version_override() -> Option<Version> {
     let text = std::env::var("SWARM_TEST_RELEASE").ok()?;
     let (version, level) = text.rsplit_once(':')?;
-    Some(Release {
+    Some(Version {
         version: version.to_owned(),
         feature_level: level.parse().ok()?,
     })
@@ -306,11 +306,11 @@ pub(crate) fn local_capabilities(
     last_index: u64,
     tick: Duration,
 ) -> Capabilities {
-    let release = release();
+    let running = running_version();
     Capabilities {
-        feature_level: release.feature_level,
+        feature_level: running.feature_level,
         raft_tick_ms: u64::try_from(tick.as_millis()).unwrap_or(u64::MAX),
-        version: release.version,
+        version: running.version,
         node_id: node_id.to_owned(),
         raft_id,
         last_index,

@@ -76,7 +76,7 @@ impl AdminService {
             host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
             node_id: self.node_id.clone(),
             cluster_id: self.cluster_id.clone(),
-            version: handshake::release().version,
+            version: handshake::running_version().version,
             // From the store, because raft's applied index can lag behind acknowledged writes.
             applied_index: self.store.applied(),
             paused: self.store.view(restore::is_paused),
