@@ -157,6 +157,7 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         node_names(state, is_down),
         "Start or remove them, or they will have to leave and join again.",
     );
+
     let rotation = inventory.cluster.root_ca().root_rotation.as_ref();
     findings.add(
         Severity::Blocker,
@@ -164,16 +165,19 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
         rotation.map(|_| inventory.cluster.id.clone()),
         "Wait for it to finish.",
     );
+
     findings.add(
         Severity::Note,
         "services mount the Docker socket",
         inventory.service_names(mounts_socket),
         "Their tasks on managers must restart after the socket has moved.",
     );
+
     match direction {
         Direction::ToSwarmd => check_to_swarmd(&mut findings, state, inventory),
         Direction::ToEngines => check_to_engines(&mut findings, state, inventory),
     }
+
     findings
         .0
         .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -207,6 +211,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         inventory.closed_addrs.clone(),
         "Open this TCP port to all nodes, including the manager's own host.",
     );
+
     findings.add(
         Severity::Blocker,
         "FIPS mode is mandatory in cluster",
@@ -222,6 +227,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         }),
         "Move their services to networks with built-in drivers, and remove them.",
     );
+
     let uses = inventory.driver_uses.iter();
     findings.add(
         Severity::Blocker,
@@ -230,12 +236,14 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "Install and enable each plugin there, or remove the object. An Engine reports a new \
          plugin within 20 s.",
     );
+
     findings.add(
         Severity::Risk,
         "swarmd would drop fields of a newer Engine",
         inventory.unknown_fields.clone(),
         "Upgrade swarmd, or stop using these settings.",
     );
+
     findings.add(
         Severity::Risk,
         "authorization plugins would not be asked about swarm commands on",
@@ -252,6 +260,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "Remove each listener from the Engine, and add it as printed to `listen-docker-api` in \
          /etc/swarmd/swarmd.toml. Its clients need certificates. Run this check on every manager.",
     );
+
     findings.add(
         Severity::Note,
         "services have data on one node, and start empty on another if it is down",
@@ -266,22 +275,27 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "If one has ever moved between nodes, follow \"Volumes from Docker\" in \
          docs/reference/volumes.md before it moves again.",
     );
+
     let managers = node_names(state, is_manager);
-    let has_no_margin = managers.len() < 3;
     let encryption = inventory.cluster.spec().encryption_config();
-    let is_autolocked = encryption.auto_lock_managers;
-    findings.add(
-        Severity::Risk,
-        "with autolock, Docker could not recover from the loss of the swarmd beside the only manager",
-        managers.first().filter(|_| is_autolocked && managers.len() == 1).cloned(),
-        "Run `docker swarm update --autolock=false`, and turn it on again after the migration.",
-    );
-    findings.add(
-        Severity::Note,
-        "there is no quorum margin, because the only managers are",
-        managers.into_iter().filter(|_| has_no_margin),
-        "Writes stop while any manager is down, including a swarmd that has just joined.",
-    );
+    if encryption.auto_lock_managers && managers.len() == 1 {
+        findings.add(
+            Severity::Risk,
+            "with autolock, Docker could not recover from the loss of the swarmd beside the only \
+             manager",
+            managers.clone(),
+            "Run `docker swarm update --autolock=false`, and turn it on again after the migration.",
+        );
+    }
+    if managers.len() < 3 {
+        findings.add(
+            Severity::Note,
+            "there is no quorum margin, because the only managers are",
+            managers,
+            "Writes stop while any manager is down, including a swarmd that has just joined.",
+        );
+    }
+
     let addrs: BTreeSet<_> = state.swarmd_managers().filter_map(raft_addr).collect();
     findings.add(
         Severity::Blocker,
@@ -302,6 +316,13 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
 }
 
 fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    check_engines_can_join(findings, state, inventory);
+    check_certificates(findings, state, inventory);
+    check_lost_features(findings, state, inventory);
+}
+
+/// Checks that enough Engines can become managers, and notes that their promotion drops the history.
+fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &Inventory) {
     let engine_count = state
         .engine_managers()
         .chain(state.paired_worker_engines())
@@ -317,6 +338,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         (engine_count < swarmd_count).then(|| format!("{engine_count} instead of {swarmd_count}")),
         "Pair each swarmd manager with an Engine, or promote other Engines after the revert.",
     );
+
     let is_history_dropped = state.paired_worker_engines().next().is_some();
     findings.add(
         Severity::Note,
@@ -324,6 +346,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         is_history_dropped.then(|| inventory.cluster.id.clone()),
         "The backup that is taken first keeps it; read it with `swarm-db history BACKUP`.",
     );
+
     let will_be_promoted = |id: &str| state.paired_worker_engines().any(|engine| engine.id == id);
     findings.add(
         Severity::Risk,
@@ -346,6 +369,10 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|service| publishes_port(service, ENGINE_PORT)),
         "Move them to another port.",
     );
+}
+
+/// Checks that an Engine leader could sign certificates, and would refuse the revoked ones.
+fn check_certificates(findings: &mut Findings, state: &State, inventory: &Inventory) {
     // Only a `swarmd` leader can list removed nodes. An Engine usually leads when an interrupted
     // revert is resumed, so this is only a note; as a risk it would block the resumption.
     let are_revocations_unchecked = inventory.removed_nodes.is_none();
@@ -355,6 +382,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         are_revocations_unchecked.then(|| inventory.cluster.id.clone()),
         "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
     );
+
     let removed = inventory.removed_nodes.iter().flatten();
     let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
@@ -363,6 +391,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         removed.filter(|id| !blacklisted.contains_key(*id)).cloned(),
         "Rotate the root CA, then pass --force.",
     );
+
     let status = state.local_status.as_ref();
     let root_key = status.and_then(|status| status.root_key.as_ref());
     findings.add(
@@ -373,6 +402,10 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
             .map(|_| inventory.cluster.id.clone()),
         "Engines cannot sign with it. Remove the passphrase.",
     );
+}
+
+/// Finds the objects that rely on a feature which Docker's manager lacks.
+fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inventory) {
     findings.add(
         Severity::Risk,
         "Engines would not serve the socket in /run/swarmd-view to services",
@@ -382,12 +415,14 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         }),
         "Have them mount /run/docker.sock instead.",
     );
+
     findings.add(
         Severity::Risk,
         "Engines would ignore the logins to registries",
         inventory.logins.iter().cloned(),
         "Update their services with --with-registry-auth, then run `swarmctl registry logout HOST`.",
     );
+
     findings.add(
         Severity::Blocker,
         "Engines would not wait for the volumes of a restored host",
@@ -395,6 +430,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Copy their files, and run `swarmctl volume accept VOLUME`. Add --allow-empty for a volume \
          that needs no data.",
     );
+
     findings.add(
         Severity::Blocker,
         "Engines would start the stopped services",
@@ -407,6 +443,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|it| Workload::of(it).hold.is_some()),
         "Wait for the command, or run `swarmctl service rollback SERVICE`.",
     );
+
     findings.add(
         Severity::Blocker,
         "Engines would not fill in secrets and node labels in the variables of services",
@@ -414,6 +451,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "Deploy each without those templates, and wait for the update. Then replace its previous \
          spec with `docker service update --label-add revert=$(date +%s) SERVICE`.",
     );
+
     findings.add(
         Severity::Note,
         "Engines would not run the release commands of services",
@@ -426,6 +464,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|it| it.spec().annotations().labels.contains_key(AFTER_LABEL)),
         "Their tasks must retry, or be restarted, until the dependencies are ready.",
     );
+
     findings.add(
         Severity::Risk,
         "Engines would ignore the label swarmmanager.max-unavailable of services",
@@ -438,6 +477,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|service| schedule(service).is_some()),
         "Remove them. Engines run a job once if it has never run, and then on every deploy.",
     );
+
     findings.add(
         Severity::Note,
         "Engines cannot change the secrets and configs of stack services",
@@ -447,12 +487,14 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         }),
         "Deploy their stacks now, as Engines reject old versions. New data then needs a new name.",
     );
+
     findings.add(
         Severity::Note,
         "Engines would not return tasks to their local volumes in services",
         inventory.service_names(|service| has_affinity(service, &inventory.cluster)),
         "Constrain them to the nodes that `swarmctl volume ls` shows.",
     );
+
     findings.add(
         Severity::Risk,
         "Engines never attach volumes whose driver is named without its tag",
@@ -478,6 +520,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.volume_names(|_| true),
         "See docs/compatibility.md.",
     );
+
     findings.add(
         Severity::Blocker,
         "Engines cannot schedule process tasks",
@@ -506,6 +549,7 @@ fn stranded_engines(state: &State) -> Vec<String> {
         .paired_worker_engines()
         .map(|engine| (engine, pair::join_addr(engine).map(resolve)))
         .collect();
+
     // Repeatedly remove an Engine that can join, which makes its own address usable for the others.
     while let Some(position) = engines.iter().position(|(_, join_addrs)| {
         join_addrs
@@ -516,6 +560,7 @@ fn stranded_engines(state: &State) -> Vec<String> {
         let host = state.paired_swarmd(engine).and_then(raft_addr);
         manager_addrs.extend(host.map(|host| SocketAddr::new(host.ip(), ENGINE_PORT)));
     }
+
     let describe = |(engine, _)| {
         let addr = pair::join_addr(engine)?;
         Some(format!("{} ({addr})", node_name(engine)))

@@ -125,11 +125,13 @@ impl Client {
         if services.is_empty() {
             return Ok(SocketUsers::default());
         }
+
         let ids = services.iter().map(|service| service.id.clone());
         let request = ListTasksRequest {
             filters: Some(service_filter(ids)),
         };
         let tasks = control.list_tasks(request).await?.into_inner().tasks;
+
         let cluster = self.cluster().await?;
         let unpinned = services
             .iter()
@@ -222,35 +224,27 @@ impl Client {
             Err(status) if status.code() == Code::Unimplemented => Vec::new(),
             response => response?.into_inner().volumes,
         };
-        Ok(Inventory {
+
+        let mut inventory = Inventory {
             cluster: self.cluster().await?,
             services: services.into_inner().services,
             networks: networks.into_inner().networks,
             driver_uses: DriverUse::list(&volumes, &secrets.into_inner().secrets),
             volumes,
-            unknown_fields: match direction {
-                Direction::ToSwarmd => self.unknown_fields().await?,
-                Direction::ToEngines => Vec::new(),
-            },
             tcp_listeners: self.tcp_listeners().await.unwrap_or_default(),
-            removed_nodes: match direction {
-                Direction::ToSwarmd => None,
-                Direction::ToEngines => self.removed_nodes().await?,
-            },
-            logins: match direction {
-                Direction::ToSwarmd => Vec::new(),
-                Direction::ToEngines => self.logins().await?,
-            },
-            services_with_lookups: match direction {
-                Direction::ToSwarmd => Vec::new(),
-                Direction::ToEngines => self.services_with_lookups().await?,
-            },
-            awaited_volumes: match direction {
-                Direction::ToSwarmd => Vec::new(),
-                Direction::ToEngines => self.awaited_volumes().await?,
-            },
             ..Inventory::default()
-        })
+        };
+
+        match direction {
+            Direction::ToSwarmd => inventory.unknown_fields = self.unknown_fields().await?,
+            Direction::ToEngines => {
+                inventory.removed_nodes = self.removed_nodes().await?;
+                inventory.logins = self.logins().await?;
+                inventory.services_with_lookups = self.services_with_lookups().await?;
+                inventory.awaited_volumes = self.awaited_volumes().await?;
+            }
+        }
+        Ok(inventory)
     }
 
     /// Lists the TCP listeners in the flags and the `daemon.json` of this host's Engine, which its
@@ -312,6 +306,7 @@ impl Client {
             let response = self.migration()?.find_unknown_fields(request).await?;
             return Ok(response.into_inner().fields);
         }
+
         let mut grpc = tonic::client::Grpc::new(self.channel.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut unknown = UnknownFields::default();
@@ -386,9 +381,11 @@ pub(super) fn listener_settings(flags: &str, config: &serde_json::Value) -> Vec<
             None => format!("{option}=/root/.docker/{default}.pem"),
         }
     });
+
     let hosts = config["hosts"].as_array().into_iter().flatten();
     let hosts = hosts.filter_map(serde_json::Value::as_str);
     let hosts = hosts.chain(flag_values(flags, "-H").chain(flag_values(flags, "--host")));
+
     // An address without a scheme is TCP too.
     let addresses = hosts.map(|host| host.trim_start_matches("tcp://"));
     let settings = addresses.filter(|a| !a.contains("://")).map(|address| {

@@ -96,6 +96,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     let Some(command) = &args.command else {
         return switch::run(socket, &args.engine_control_socket, &args.switch).await;
     };
+
     let direction = match command {
         Command::Plan { revert: false } | Command::Run(_) => Direction::ToSwarmd,
         Command::Plan { revert: true } | Command::Revert(_) => Direction::ToEngines,
@@ -105,6 +106,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         engine_socket: &args.engine_control_socket,
         direction,
     };
+
     let (client, state) = migration.read_state().await?;
     let steps = state.steps(direction);
     let mut findings = Vec::new();
@@ -118,10 +120,12 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         findings.extend(checks::check_engines_allowed(&state, severity));
         findings.extend(checks::check(direction, &state, &inventory));
     }
+
     let (Command::Run(args) | Command::Revert(args)) = command else {
         print_plan(format, direction, &steps, &findings)?;
         return ensure_unblocked(&findings, RiskPolicy::Reject);
     };
+
     for finding in &findings {
         eprintln!("{finding}");
     }
@@ -131,6 +135,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     {
         bail!("cannot migrate yet: {step} (see docs/reference/migration.md)");
     }
+
     // Only a `swarmd` manager can take the backup. One that is being demoted does not count,
     // because it could stop midway.
     if !steps.is_empty() && state.local_swarmd_is_manager() {
@@ -192,6 +197,7 @@ async fn poll<T>(
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) | Err(error) => error_line(&error),
         };
+
         ensure!(
             started.elapsed() < timeout,
             "timed out: {reason}; repeat the command to continue"
@@ -221,21 +227,27 @@ impl Migration<'_> {
 
     /// Performs the remaining steps, or only the first with `--step`.
     async fn run_steps(&self, args: &RunArgs) -> anyhow::Result<()> {
-        let (mut current, mut transfers) = (None, 0);
-        let (risks, timeout) = (RiskPolicy::new(args.force), *args.timeout);
+        let risks = RiskPolicy::new(args.force);
+        let timeout = *args.timeout;
+
+        let mut current = None;
+        let mut transfers = 0;
         while let Some(next) = self.complete_step(current.as_ref(), risks, timeout).await? {
             if args.step && current.is_some() {
                 return print_text(&format!("Next step: {next}.\n"));
             }
+
             transfers += u32::from(next == Step::TakeLeadership);
             ensure!(
                 transfers <= TRANSFERS_MAX,
                 "cannot keep leadership on this host; run the command on only one manager at a time"
             );
+
             print_text(&format!("==> {next}\n"))?;
             current = Some(next);
         }
-        // In the first backup, the Engines are still managers.
+
+        // The first backup has the Engines as managers, so take another of the migrated cluster.
         if self.direction == Direction::ToSwarmd && current.is_some() {
             back_up(&self.read_state().await?.0, args).await?;
         }
@@ -272,6 +284,7 @@ impl Migration<'_> {
         let mut steps = state.steps(self.direction).into_iter();
         let next = steps
             .find(|step| !(risks == RiskPolicy::Accept && matches!(step, Step::StartSwarmd(_))));
+
         if let Some(step) = expected
             && next.as_ref() == expected
         {

@@ -145,6 +145,8 @@ impl Observation {
 
     fn plan_to_engines(&self) -> Plan {
         let mut plan = Plan::default();
+
+        // Every `swarmd` must allow Engine managers before the first Engine is promoted.
         let local_id = self.cluster.local_status.as_ref().map(|it| &it.node_id);
         for member in self.cluster.members_rejecting_engines() {
             if Some(&member.node_id) == local_id {
@@ -161,10 +163,12 @@ impl Observation {
 
         let steps = self.cluster.steps(Direction::ToEngines);
         plan.actions.extend(steps.into_iter().map(Action::Cluster));
+
         let host = &self.host;
         match host.swarmd {
             None | Some(Membership::Inactive) => {}
-            // It would keep trying to join, and its control socket serves no step.
+            // A `swarmd` that never joined leaves first: it would keep trying to join, and its
+            // control socket cannot serve the cluster's steps.
             Some(_) if self.unjoined_node().is_some() => plan.actions.insert(0, Action::Leave),
             Some(_) => plan.actions.push(Action::Leave),
         }
@@ -176,6 +180,7 @@ impl Observation {
             name: node_display_name(node),
         });
         plan.actions.extend(removals);
+
         if (host.is_paired && !self.socket_users.services.is_empty())
             || !self.stale_tasks(Direction::ToEngines).is_empty()
         {

@@ -124,6 +124,8 @@ impl State {
             steps.extend(is_pair_pending.then_some(Step::AwaitPairs));
             steps.push(Step::DemoteEngines(engines));
         }
+
+        // A demotion is complete only once the Engine has exchanged its manager certificate.
         let has_manager_certificate = |node: &Node| {
             is_docker_engine(node)
                 && node.status().state() != node_status::State::Down
@@ -141,15 +143,18 @@ impl State {
         if swarmds.is_empty() {
             return steps;
         }
+
         let workers: Vec<_> = self.paired_worker_engines().map(node_name).collect();
         if !workers.is_empty() {
             steps.extend(self.leadership_step());
             steps.push(Step::PromoteEngines(workers));
         }
+
         let is_outside_raft = |node: &Node| node.manager_status.is_none();
         if !steps.is_empty() || self.engine_managers().any(is_outside_raft) {
             steps.push(Step::AwaitPromotions);
         }
+
         // Finish a demotion in progress first. Demote the manager that serves this command last.
         swarmds.sort_by_key(|node| (is_desired_manager(node), self.is_local(node)));
         steps.extend(swarmds.into_iter().map(|node| Step::DemoteSwarmd {

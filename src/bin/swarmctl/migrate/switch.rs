@@ -87,6 +87,8 @@ pub async fn run(socket: &Path, engine_socket: &Path, args: &SwitchArgs) -> anyh
         timeout: *args.timeout,
         args,
     };
+
+    // The temporary loopback address is released even if an action fails.
     let port = switch.prepare().await?;
     let outcome = switch.perform_all(port).await;
     let released = switch.host.release_alias().await;
@@ -109,13 +111,19 @@ struct Switch<'a> {
 impl Switch<'_> {
     async fn observe_once(&self) -> anyhow::Result<(Client, Observation)> {
         let host = self.host.state().await?;
-        let (socket, engine_socket) = (self.migration.socket, self.migration.engine_socket);
+        let Migration {
+            socket,
+            engine_socket,
+            ..
+        } = self.migration;
+
         // The control socket of a `swarmd` that is joining is open, but does not respond.
         let client = if host.is_engine_manager && host.swarmd != Some(Membership::Active) {
             Client::connect_engine(engine_socket).await?
         } else {
             Client::connect(socket, engine_socket).await?
         };
+
         let observation = Observation {
             host,
             cluster: client.state().await?,
@@ -149,16 +157,20 @@ impl Switch<'_> {
 
     /// Shows the plan, fails on a blocker, and asks the questions. Returns the port for `swarmd`.
     async fn prepare(&self) -> anyhow::Result<u16> {
-        // Only on a paired host can this be an interrupted migration, whose errors pass.
+        // On a host that is not paired yet, an unreachable manager is an error at once. A paired host
+        // may be resuming an interrupted migration, so `observe` retries its transient errors.
         if !self.host.is_paired().await? {
             self.migration.read_state().await?;
         } else if self.nat_address.is_some() && self.host.state().await?.is_engine_manager {
             // A reboot has removed the alias, without which the managers may have no quorum.
             self.add_alias().await?;
         }
+
         let (client, observation) = self.observe().await?;
-        let (plan, cluster) = (observation.plan(self.direction), &observation.cluster);
+        let plan = observation.plan(self.direction);
+        let cluster = &observation.cluster;
         let inventory = self.inventory(&client, &observation, &plan).await?;
+
         let mut affinity = self.args.volume_affinity.clone();
         if !plan.actions.is_empty() {
             let mut findings = Vec::new();
@@ -169,6 +181,7 @@ impl Switch<'_> {
             steps.extend(describe(&plan));
             print_plan(Format::Table, self.direction, &steps, &findings)?;
             ensure_unblocked(&findings, self.risks)?;
+
             let undecided = inventory.services_without_affinity();
             if self.direction == Direction::ToSwarmd && !undecided.is_empty() {
                 print_line(explain_affinity(&undecided))?;
@@ -177,11 +190,13 @@ impl Switch<'_> {
                     affinity = Some(if waits { "require" } else { "prefer" }.to_owned());
                 }
             }
+
             if !self.args.yes {
                 ensure!(ask("Continue?")?, "cancelled; nothing was changed");
             }
             self.add_alias().await?;
         }
+
         // The other hosts find the answer in the cluster, and do not ask again.
         if let Some(affinity) = affinity {
             print_line(format!("==> set the volume affinity to {affinity}"))?;
@@ -208,12 +223,14 @@ impl Switch<'_> {
         let read = async || client.inventory(self.direction).await;
         let mut inventory = poll(self.timeout, read).await?;
         inventory.requested_port = self.args.port;
+
         let is_stopped = matches!(observation.host.swarmd, None | Some(Membership::Inactive));
         if plan.actions.contains(&Action::Join) && is_stopped {
             let port = inventory.swarmd_port(&observation.cluster);
             let listen = addresses(observation, port).await?.listen;
             let error = TcpListener::bind(listen).err();
             inventory.taken_addr = error.map(|error| format!("{listen} ({error})"));
+
             let managers = observation.cluster.nodes.iter().filter_map(raft_addr);
             for addr in managers.filter(|addr| Some(addr.ip()) != self.nat_address) {
                 if let Err(error) = host::connect(addr).await {
@@ -230,18 +247,20 @@ impl Switch<'_> {
         loop {
             let (client, observation) = self.observe().await?;
             let Some(action) = observation.plan(self.direction).actions.into_iter().next() else {
-                // In the first backup, the Engines are still managers.
+                // The first backup has the Engines as managers, so take another.
                 if self.direction == Direction::ToSwarmd && performed.iter().any(is_cluster_step) {
                     self.back_up(&client, &observation).await?;
                 }
                 return Ok((client, observation));
             };
+
             let repeats = performed.iter().filter(|each| **each == action).count();
             ensure!(
                 repeats < TRANSFERS_MAX as usize,
                 "cannot {action}: the change does not last; run the command on only one manager \
                  at a time"
             );
+
             // Only a `swarmd` manager can take the backup.
             if is_cluster_step(&action)
                 && !performed.iter().any(is_cluster_step)
@@ -249,14 +268,15 @@ impl Switch<'_> {
             {
                 self.back_up(&client, &observation).await?;
             }
+
             print_line(format!("==> {action}"))?;
             match &action {
                 Action::Join => self.join(&client, &observation, port).await?,
                 Action::AllowEngines => self.allow_engines().await?,
                 Action::Cluster(step) => {
-                    let (risks, timeout) = (self.risks, self.timeout);
-                    let completion = self.migration.complete_step(Some(step), risks, timeout);
-                    completion.await?;
+                    self.migration
+                        .complete_step(Some(step), self.risks, self.timeout)
+                        .await?;
                 }
                 Action::RestartServices => self.restart_services(&observation).await?,
                 Action::UnpinServices => self.unpin_services().await?,
@@ -299,6 +319,7 @@ impl Switch<'_> {
     ) -> anyhow::Result<()> {
         let addresses = addresses(before, port).await?;
         self.host.pair(self.risks).await?;
+
         let mut failure = "swarmd has given up, as `journalctl -u swarmd` shows".to_owned();
         if poll(self.timeout, async || self.host.membership().await).await? == Membership::Inactive
         {
@@ -310,6 +331,7 @@ impl Switch<'_> {
                 failure = error_line(&error);
             }
         }
+
         let rejection = |reason: &str| {
             anyhow!(
                 "{reason}; check that TCP port {port} of this host is open to the other managers"
@@ -390,7 +412,8 @@ impl Switch<'_> {
                 continue;
             }
             print_line(sanitize(service_name(service)))?;
-            // The update may replace all other tasks first.
+
+            // The update may replace the stale task last, so allow one timeout for each task.
             let tasks = before.socket_users.tasks.iter();
             let running = tasks.filter(|task| task.service_id == service.id && !has_stopped(task));
             let count = u32::try_from(running.count()).unwrap_or(u32::MAX);
@@ -412,6 +435,7 @@ impl Switch<'_> {
     ) -> anyhow::Result<()> {
         let name = service_name(service);
         let mut is_forced = false;
+
         // The inner result is final; the outer error is a reason to wait.
         poll(timeout, async || {
             let (client, _) = self.migration.read_state().await?;
@@ -423,6 +447,7 @@ impl Switch<'_> {
             let Some(stale) = tasks.find(|task| task_ids.contains(&task.id.as_str())) else {
                 return Ok(Ok(()));
             };
+
             // An interrupted command may have begun the update already.
             let is_updating = stale.spec().force_update != current.spec().task().force_update
                 && !matches!(Phase::of(current), Phase::Paused | Phase::Failed);
@@ -489,6 +514,7 @@ impl Switch<'_> {
     /// Says what remains to be done by hand or on other hosts. If nothing does, runs doctor.
     async fn conclude(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
         warn_of_stale_containers(self.direction, observation);
+
         let awaited = observation.plan(self.direction).awaited_hosts.join(", ");
         let goal = self.direction.goal();
         match self.direction {

@@ -34,6 +34,7 @@ fn usage_line(
         }
     }
     reserving_tasks.sort_by_key(|(reserved, _)| Reverse(*reserved));
+
     let reserved: i128 = reserving_tasks
         .iter()
         .map(|(value, _)| i128::from(*value))
@@ -46,6 +47,7 @@ fn usage_line(
         show(total),
         show(reserved)
     );
+
     let largest = reserving_tasks.iter().take(TASKS_SHOWN);
     let largest = largest.map(|(value, task)| {
         let value = show(i128::from(*value));

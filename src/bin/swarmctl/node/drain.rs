@@ -64,6 +64,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         args,
         started: Instant::now(),
     };
+
     let may_be_undone = match drain.begin().await {
         Ok(response) => response.may_be_undone,
         Err(error) if has_code(&error, Code::Unimplemented) => {
@@ -73,6 +74,8 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         Err(error) => return Err(error),
     };
     print_line(&drain.node_id)?;
+
+    // If the leader may still undo the drain, a script must not go on to reboot the host.
     if drain.args.wait || drain.args.start_first || may_be_undone {
         ensure_running(drain.context).await?;
         drain.wait().await?;
@@ -106,12 +109,16 @@ impl Drain<'_> {
         for warning in &response.warnings {
             eprintln!("Warning: {}", sanitize(warning));
         }
+
         let replicas = response.status.iter().flat_map(|status| &status.replicas);
-        let staying = Vec::from_iter(replicas.filter(|it| it.fate() == Fate::Staying));
+        let staying: Vec<_> = replicas
+            .filter(|replica| replica.fate() == Fate::Staying)
+            .collect();
         if !must_ask {
             self.print_staying(&staying);
             return Ok(response);
         }
+
         match plan::preview_drain(self.context, self.to_request(/* dry_run */ false)).await {
             Ok(report) => {
                 if report.fails {
@@ -128,6 +135,8 @@ impl Drain<'_> {
                 confirm()?;
             }
         }
+
+        // The time that the operator took to answer does not count towards the timeout.
         self.started = Instant::now();
         self.request(/* dry_run */ false).await
     }
@@ -167,11 +176,13 @@ impl Drain<'_> {
             let Some(refusal) = &response.get_ref().refusal else {
                 return Ok(response.into_inner());
             };
+
             let reason = sanitize(&refusal.reason);
             let patience = Duration::from_secs(refusal.retry_seconds).min(self.args.timeout);
             if self.started.elapsed() >= patience {
                 bail!("{reason}; {}", sanitize(&refusal.remedy));
             }
+
             if reason != shown {
                 eprintln!("{reason}");
                 shown = reason;
@@ -207,6 +218,7 @@ impl Drain<'_> {
         let mut progress = Progress::new("moved");
         let status = loop {
             let status = retry_transient(RETRY_TIMEOUT, async || self.status().await).await?;
+
             let count = |fate| {
                 status
                     .replicas
@@ -222,6 +234,7 @@ impl Drain<'_> {
                 ""
             };
             progress.show(count(Fate::Moved) as u64, movable as u64, &sanitize(detail));
+
             if !is_running || self.started.elapsed() >= self.args.timeout {
                 break status;
             }
@@ -241,6 +254,7 @@ impl Drain<'_> {
             !status.is_undone,
             "node {name} was not drained, and has its earlier availability again: {message}"
         );
+
         for line in status.replicas.iter().filter_map(describe_outcome) {
             eprintln!("{}", sanitize(&line));
         }
@@ -265,12 +279,14 @@ impl Drain<'_> {
             Err(error) if matches!(error.code(), Code::Unimplemented | Code::NotFound) => {}
             Err(error) => return Err(error.into()),
         }
+
         let name = &self.name;
         let node = resolve::node(self.context, &self.node_id).await?;
         ensure!(
             is_drained(&node),
             "node {name} is no longer drained: the leader or another client has called the drain off"
         );
+
         let is_left = |task: &Task| !task.service_id.is_empty() && !has_stopped(task);
         let filter = resolve::node_filter(&self.node_id);
         let left = resolve::tasks_where(self.context, filter, is_left).await?;

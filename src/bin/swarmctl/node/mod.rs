@@ -247,6 +247,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
         let local = MetadataValue::from_static(READ_LOCAL);
         request.metadata_mut().insert(METADATA_READ, local);
     }
+
     let response = swarm_manager::api::list::pages(&context.channel, request).await?;
     if stale && !args.quiet {
         let applied = response.metadata().get(METADATA_APPLIED_INDEX);
@@ -256,6 +257,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
             applied.unwrap_or("unknown")
         );
     }
+
     let nodes = response.into_inner().try_concat().await?;
     let connected_id = context.status().await?.node_id;
     let mut rows: Vec<_> = nodes.iter().map(|node| row(node, &connected_id)).collect();
@@ -264,11 +266,13 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
     if args.quiet || context.format != Format::Table {
         return Ok(());
     }
+
     if let Some(first) = earliest_expiry_text(nodes.iter().filter(|node| is_down(node))) {
         eprintln!(
             "Warning: nodes that are down cannot renew their certificates; the first expires at {first}."
         );
     }
+
     let duplicate_names = prune::count_duplicate_names(&nodes);
     if duplicate_names > 0 {
         eprintln!(
@@ -293,6 +297,7 @@ fn row(node: &Node, connected_id: &str) -> NodeRow {
     let status = node.status.clone().unwrap_or_default();
     let manager = node.manager_status.clone();
     let is_manager = manager.is_some() || spec.desired_role() == NodeRole::Manager;
+
     NodeRow {
         id: node.id.clone(),
         name: node_name(node),
@@ -323,11 +328,13 @@ async fn inspect(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()
         // The ID of a pair's `swarmd` selects that half for `--raw`.
         let half = pair::swarmd_id(&node).filter(|id| id == reference);
         let stored = resolve::stored_node(context, half.unwrap_or(&node.id)).await?;
+
         let document = args.document(&stored, &node)?;
         if !args.pretty {
             documents.push(document);
             continue;
         }
+
         args.print(context, &[document])?;
         if let Some(expiry) = certificate_not_after(&node) {
             print_text(&format!("Certificate expires: {}\n", rfc3339_secs(expiry)))?;

@@ -66,12 +66,14 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
         tasks.retain(|task| task.desired_state <= TaskState::Running as i32);
         nodes_with_tasks.extend(tasks.into_iter().map(|task| task.node_id));
     }
+
     let now = time::now();
     let is_old_enough = |since: prost_types::Timestamp| {
         let seconds = u64::try_from(now.seconds.saturating_sub(since.seconds));
         // A time in the future proves no age, but `--down-for 0s` asks for none.
         seconds.unwrap_or(0) >= args.down_for.as_secs()
     };
+
     nodes.retain(|node| !nodes_with_tasks.contains(&node.id));
     let mut rows = Vec::new();
     for node in &nodes {
@@ -86,6 +88,8 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
             });
         }
     }
+
+    // A failed removal does not stop the others. Its error is returned after the table.
     let mut result = Ok(());
     if !args.dry_run {
         for chunk in rows.chunks_mut(CONCURRENT_REMOVALS_MAX) {
@@ -101,6 +105,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
                     .remove_node(resolve::merged(request))
                     .await
             });
+
             let responses = futures::future::join_all(removals).await;
             for (row, response) in chunk.iter_mut().zip(responses) {
                 match response {
@@ -110,6 +115,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
             }
         }
     }
+
     print_rows(context.format, &rows)?;
     result
 }

@@ -77,6 +77,7 @@ pub async fn remove(
     for name in references {
         let node = resolve::node(context, name).await?;
         let homes = crate::volume::homes_on(context, &node.id).await?;
+
         // Demote a manager first, unless we are connected to it: that would close our socket.
         if force
             && node.manager_status.is_some()
@@ -84,6 +85,7 @@ pub async fn remove(
         {
             demote_for_removal(context, &node.id).await?;
         }
+
         let request = RemoveNodeRequest {
             node_id: node.id.clone(),
             force,
@@ -92,6 +94,7 @@ pub async fn remove(
             .control
             .remove_node(resolve::merged(request))
             .await?;
+
         print_line(&node.id)?;
         warn_of_homes(
             NodeRef::from(&node),
@@ -106,12 +109,14 @@ fn warn_of_homes(node: NodeRef, volumes: BTreeSet<String>) {
     if volumes.is_empty() {
         return;
     }
+
     let volumes = Vec::from_iter(volumes);
     let warning = format!(
         "node {} has the data of {}, and tasks that require it keep waiting",
         node.name,
         volumes.join(", ")
     );
+
     let remedies = [
         Remedy::RestoreNode { node: node.clone() },
         Remedy::ReplaceNode {
@@ -176,6 +181,8 @@ fn resolve_removed_id(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<
 
 pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result<()> {
     let new_node = resolve::node(context, &args.node).await?;
+
+    // If the old node has been removed already, only its volume records are left to transfer.
     let existing = resolve::nodes(context).await?;
     let mut holders = crate::volume::holders(context, &args.former).await?;
     holders.remove(&new_node.id);
@@ -191,6 +198,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
             ids.join(", ")
         ),
     }
+
     let old_node = resolve::node(context, &args.former).await?;
     if old_node.id == new_node.id {
         bail!("cannot replace node {} with itself", old_node.id);
@@ -203,6 +211,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     if old_node.status().state() == node_status::State::Ready {
         bail!("node {} is not down and can't be removed", old_node.id);
     }
+
     transfer_volumes(context, &old_node.id, &new_node.id).await?;
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
@@ -214,6 +223,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         })
         .await?;
     }
+
     remove(context, &[old_node.id], /* force */ false).await
 }
 
@@ -223,6 +233,7 @@ async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow
         to_node_id: to.to_owned(),
     };
     let response = context.nodes.transfer_volumes(request).await?.into_inner();
+
     for volume in &response.transferred {
         for copy in volume
             .copies

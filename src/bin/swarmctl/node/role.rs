@@ -75,10 +75,12 @@ async fn set_roles(
         let id = resolve::node(context, reference).await?.id;
         nodes.push(resolve::role_holder(context, &id).await?);
     }
+
     // A demoted manager closes its control socket, so demote the one we are connected to last.
     let connected_id = context.status().await?.node_id;
     let closes_socket = |node: &Node| node.id == connected_id && target == NodeRole::Worker;
     let (connected, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(closes_socket);
+
     let deadline = Instant::now() + args.timeout;
     for group in [others, connected] {
         for node in &group {
@@ -87,7 +89,11 @@ async fn set_roles(
                 update_spec(context, &node.id, force.then_some(METADATA_FORCE), edit).await?,
             )?;
         }
-        for node in group.iter().filter(|_| args.wait) {
+        if !args.wait {
+            continue;
+        }
+
+        for node in &group {
             if closes_socket(node) {
                 wait_for_disconnect(context, deadline).await?;
             } else {
@@ -129,6 +135,7 @@ async fn wait_for_role(
         if is_done(&node) {
             return Ok(());
         }
+
         ensure!(
             Instant::now() < deadline,
             "node {id} has not become a {} yet: {}; it keeps retrying, see its log",

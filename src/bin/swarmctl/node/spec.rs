@@ -42,6 +42,7 @@ pub async fn update_spec(
         if Some(&spec) == node.spec.as_ref() && flag.is_none() {
             return Ok(node.id);
         }
+
         let update = UpdateNodeRequest {
             node_id: node.id.clone(),
             node_version: node.meta().version,
