@@ -87,6 +87,7 @@ macro_rules! list_and_lookup {
                     Err(status) => return Err(status.into()),
                 }
             }
+
             let mut uncollected = 0;
             // An empty prefix would match every object.
             if matches.is_empty() && !reference.is_empty() {
@@ -96,6 +97,7 @@ macro_rules! list_and_lookup {
                     Table::Node => reference.len() >= ID_PREFIX_LEN_MIN,
                     _ => matches.is_empty(),
                 };
+
                 if may_be_prefix {
                     let by_prefix = $list_request::matching(Vec::new(), vec![reference.into()]);
                     matches.retain(|object| !object.id.starts_with(reference));
@@ -108,6 +110,7 @@ macro_rules! list_and_lookup {
                     }
                 }
             }
+
             let count = matches.len() + uncollected;
             single_match(matches.pop(), count, stringify!($one), reference)
         }

@@ -76,6 +76,7 @@ impl From<Status> for Error {
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
+
         Error::new(
             http_status,
             format!("rpc error: code = {code:?} desc = {description}"),

@@ -75,6 +75,7 @@ impl Decoder for Position {
                 *self = Position::in_body(bytes_left - count);
                 return Ok(Some(input.split_to(count as usize).freeze()));
             }
+
             if let Position::Parameter | Position::Dropped = *self {
                 if self.shorten_query(input, &mut head).is_break() {
                     break;
@@ -88,6 +89,7 @@ impl Decoder for Position {
                 *self = Position::Parameter;
                 continue;
             }
+
             match input.iter().position(|byte| *byte == b'\n') {
                 Some(end) => self.copy_line(&input.split_to(end + 1), &mut head),
                 None if input.len() > LINE_BYTES_MAX => *self = Position::in_body(UNKNOWN_LENGTH),
@@ -116,7 +118,7 @@ impl Position {
                 return ControlFlow::Break(());
             }
             if is_kept {
-                // The HTTP parser has the bound for what is kept.
+                // Pass the rest through. The HTTP parser limits the size of a request head.
                 *self = Position::in_body(UNKNOWN_LENGTH);
             } else {
                 input.clear();
@@ -124,11 +126,13 @@ impl Position {
             }
             return ControlFlow::Continue(());
         };
+
         let parameter = input.split_to(end);
         if is_kept {
             escape(&parameter, out);
             out.push(b'&');
         }
+
         if input.starts_with(b"&") {
             input.advance(1);
             *self = Position::Parameter;
@@ -148,6 +152,7 @@ impl Position {
             }
             return;
         };
+
         out.extend(line);
         let header = String::from_utf8_lossy(line).to_ascii_lowercase();
         let length = match header.split_once(':') {
@@ -155,6 +160,7 @@ impl Position {
             Some(("transfer-encoding" | "upgrade", _)) => UNKNOWN_LENGTH,
             _ => 0,
         };
+
         let body_bytes = body_bytes.max(length);
         *self = if is_blank {
             Position::in_body(body_bytes)

@@ -121,11 +121,13 @@ impl Recorder {
     /// Records events until the watch ends.
     async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
         let (cluster_id, applied_index) = cluster_id_and_applied_index(channel).await?;
+
         // Subscribers learn of a gap only now that its end is known. A client that reconnected
         // earlier would miss the changes up to `applied_index`, which count as past events.
         if std::mem::take(&mut self.has_gap) {
             log.reset();
         }
+
         let mut replay_end = 0;
         // On first contact with a cluster, start with the recent changes in its raft log.
         if cluster_id != self.cluster_id {
@@ -137,11 +139,13 @@ impl Recorder {
             };
             replay_end = applied_index;
         }
+
         // Recovery from a backup can shorten the raft log.
         self.index = self.index.min(applied_index);
         let result = self.follow(log, channel, replay_end).await;
         // Skip the past events even if replaying them failed, so that they cannot block new ones.
         self.index = self.index.max(replay_end);
+
         if let Err(error) = &result
             && error.code() == Code::OutOfRange
         {
@@ -186,13 +190,15 @@ impl Recorder {
         let mut action = change.action();
         let mut object = change.object?.object?;
         if let Some(annotations) = hidden_version(&mut object) {
-            // Clients are told of its removal when it is hidden, and not again.
+            // A removed secret or config may be kept, hidden, for a rollback. Clients get the
+            // `remove` event when it becomes hidden, and none when it is finally deleted.
             if action != WatchActionKind::WatchActionUpdate {
                 return None;
             }
             action = WatchActionKind::WatchActionRemove;
             annotations.name = former_name(&annotations.labels)?.clone();
         }
+
         let after = tracked_values(&object);
         let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
         let (kind, name, id, meta) = match object {
@@ -203,6 +209,7 @@ impl Recorder {
             Object::Config(o) => ("config", name(o.spec?.annotations), o.id, o.meta),
             _ => return None,
         };
+
         let last_seen = self.tracked.remove(&id);
         let old = change.old_object.and_then(|old| old.object);
         let before = old.as_ref().map(tracked_values).or(last_seen);
@@ -213,6 +220,7 @@ impl Recorder {
         if action != WatchActionKind::WatchActionRemove && !after.is_empty() {
             self.tracked.insert(id.clone(), after);
         }
+
         let updated_at = meta?.updated_at.unwrap_or_else(time::now);
         let (action, time) = match action {
             WatchActionKind::WatchActionCreate => ("create", updated_at),
@@ -227,6 +235,7 @@ impl Recorder {
             WatchActionKind::WatchActionUnknown => return None,
         };
         self.latest_time = time;
+
         Some(Event {
             kind,
             action,
@@ -363,7 +372,8 @@ fn tracked_values(object: &Object) -> TrackedValues {
     let mut set = |key, value: Option<&str>| values.extend(value.map(|value| (key, value.into())));
     match object {
         Object::Node(node) => {
-            let (spec, manager) = (node.spec.as_ref(), node.manager_status.as_ref());
+            let spec = node.spec.as_ref();
+            let manager = node.manager_status.as_ref();
             set(
                 "availability",
                 spec.map(|spec| models::AVAILABILITY.name(spec.availability)),
@@ -378,17 +388,18 @@ fn tracked_values(object: &Object) -> TrackedValues {
             );
         }
         Object::Service(service) => {
-            let (spec, update) = (service.spec.as_ref(), service.update_status.as_ref());
+            let spec = service.spec.as_ref();
             let container = models::container_of(spec.and_then(|spec| spec.task.as_deref()));
             set("image", container.map(|container| container.image.as_str()));
             if let Some(service_spec::Mode::Replicated(mode)) = spec.and_then(|spec| spec.mode) {
                 set("replicas", Some(&mode.replicas.to_string()));
             }
-            let update = update.filter(|_| Phase::of(service) != Phase::Unchanged);
-            set(
-                "updatestate",
-                update.map(|update| models::UPDATE_STATE.name(update.state)),
-            );
+
+            if let Some(update) = &service.update_status
+                && Phase::of(service) != Phase::Unchanged
+            {
+                set("updatestate", Some(models::UPDATE_STATE.name(update.state)));
+            }
         }
         _ => {}
     }

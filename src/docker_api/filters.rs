@@ -162,6 +162,7 @@ impl Patterns {
         if expressions.len() > REGEXES_MAX {
             return None;
         }
+
         let mut regexes = Vec::new();
         for expression in expressions {
             // As in Go, `\w` is ASCII. Its Unicode class is a thousand times as large.

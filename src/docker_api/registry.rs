@@ -72,6 +72,7 @@ pub async fn check_login(
     let Some(domain) = parse_domain(host) else {
         return LoginCheck::Unknown(Error::invalid("invalid registry host"));
     };
+
     let direct = async {
         let auth = RegistryAuth::Basic(username.to_owned(), password.to_owned());
         let root = Repository::open(&domain, None, auth).await?;
@@ -89,6 +90,7 @@ pub async fn check_login(
         }
         Err(error) => error,
     };
+
     let address = server_address(&domain);
     let login = json!({ "username": username, "password": password, "serveraddress": address });
     match with_timeout(engine.post("/auth", Some(login))).await {
@@ -127,6 +129,7 @@ impl Repository {
     async fn open(domain: &str, name: Option<&str>, mut auth: RegistryAuth) -> Result<Repository> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
+
         let host = registry_host(domain);
         // Never send credentials in plaintext, even if the token URL or a redirect says `http`.
         let builder = Client::builder().https_only(!is_loopback(host));
@@ -140,6 +143,7 @@ impl Repository {
             base = format!("http://{host}/v2/");
             ping = client.get(&base).send().await;
         }
+
         if let Some(request) = token_request(&client, &ping.map_err(internal_error)?, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
@@ -150,6 +154,7 @@ impl Repository {
             let token = token.ok_or_else(|| Error::internal("registry granted no token"))?;
             auth = RegistryAuth::Bearer(token.into());
         }
+
         Ok(Repository {
             client,
             url: base + name.unwrap_or_default(),
@@ -175,6 +180,7 @@ fn token_request(
     let bearer = challenges
         .iter()
         .find(|c| c.scheme.eq_ignore_ascii_case("bearer"))?;
+
     let param = |name: &str| {
         let (_, value) = bearer
             .params
@@ -199,8 +205,11 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
     };
     let (client, request) = request.build_split();
     let request = request.map_err(internal_error)?;
-    // A registry on loopback chooses the token server. A redirect to another host drops the header.
-    let (url, host) = (request.url(), request.url().host_str().unwrap_or_default());
+
+    // A registry on loopback may use plain HTTP, and could name a remote token server that does too.
+    // Redirects need no such check, because one to another host drops the header.
+    let url = request.url();
+    let host = url.host_str().unwrap_or_default();
     if request.headers().contains_key(AUTHORIZATION)
         && url.scheme() != "https"
         && !is_loopback(host)
@@ -209,6 +218,7 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
             "credentials are not sent to {host} without TLS; give the registry an https token server"
         )));
     }
+
     let response = client.execute(request).await.map_err(internal_error)?;
     let status = response.status();
     let message = format!("registry responded with {status}");
@@ -219,6 +229,7 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
         }
         _ => return Err(Error::internal(message)),
     }
+
     let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_BYTES);
     let read_error = |e| Error::internal(format!("cannot read the registry's response: {e}"));
     Ok(body.collect().await.map_err(read_error)?.to_bytes())
@@ -229,6 +240,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
     let id = reference.digest.as_ref().or(reference.tag.as_ref());
     let id = id.map_or("latest", String::as_str);
     let bytes = repository.get("manifests", id).await?;
+
     let digest = format!(
         "sha256:{}",
         HEXLOWER.encode(digest(&SHA256, &bytes).as_ref())
@@ -238,6 +250,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
             "registry returned a manifest with digest {digest}"
         )));
     }
+
     let document: Value = parse(&bytes)?;
     let (default_type, platforms) = if let Some(entries) = document["manifests"].as_array() {
         let platforms = entries.iter().filter_map(|e| platform(&e["platform"]));
@@ -246,6 +259,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
         let platform = config_platform(repository, &document["config"]).await;
         (OCI_MANIFEST, Vec::from_iter(platform))
     };
+
     let media_type = document["mediaType"].as_str().unwrap_or(default_type);
     Ok(json!({
         "Descriptor": { "mediaType": media_type, "digest": digest, "size": bytes.len() },
@@ -281,6 +295,7 @@ fn decode_credentials(header: &str) -> Option<RegistryAuth> {
         .decode(header.trim_end_matches('=').as_bytes())
         .ok()?;
     let config: Value = serde_json::from_slice(&bytes).ok()?;
+
     let get = |key: &str| {
         let (_, value) = config
             .as_object()?

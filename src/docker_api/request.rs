@@ -86,7 +86,9 @@ pub(crate) async fn read_bytes(body: Body, bytes_max: usize) -> Result<Bytes> {
 pub(crate) fn check_json_size(json: &[u8]) -> Result<()> {
     const CONTAINERS_MAX: usize = 8192;
     const VALUES_MAX: usize = 32_768;
-    let (mut containers, mut values) = (0, 1);
+
+    let mut containers = 0;
+    let mut values = 1;
     let mut is_in_string = false;
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
@@ -98,6 +100,7 @@ pub(crate) fn check_json_size(json: &[u8]) -> Result<()> {
             _ => {}
         }
     }
+
     if containers > CONTAINERS_MAX || values > VALUES_MAX {
         return Err(Error::invalid(format!(
             "the JSON has {values} values in {containers} arrays and objects: the limits are \

@@ -59,8 +59,8 @@ pub(super) fn hold_while_open(response: Response, place: OwnedSemaphorePermit) -
     })
 }
 
-/// Makes a response keep its place until the client has read it, so that the places also bound the
-/// memory of unread responses. It breaks off once it has waited for [`RESPONSE_TIMEOUT`].
+/// Makes a response hold its concurrency permit until the client has read it, so that the permits
+/// also bound the memory of unread responses. Sending is aborted after [`RESPONSE_TIMEOUT`].
 pub(super) fn hold_until_read(mut response: Response, place: OwnedSemaphorePermit) -> Response {
     if let Some(bytes) = response.body().size_hint().exact() {
         if bytes <= CHUNK_BYTES as u64 {
@@ -68,6 +68,7 @@ pub(super) fn hold_until_read(mut response: Response, place: OwnedSemaphorePermi
         }
         response.headers_mut().insert(CONTENT_LENGTH, bytes.into());
     }
+
     response.map(|body| {
         let (sender, chunks) = mpsc::channel(1);
         let sending = tokio::spawn(async move {
@@ -77,6 +78,7 @@ pub(super) fn hold_until_read(mut response: Response, place: OwnedSemaphorePermi
                 () = sender.closed() => Ok(()),
             }
         });
+
         // The last item is the task's result, so a body cannot end early without an error.
         let end = async { sending.await?.map(|()| Bytes::new()) };
         Body::from_stream(

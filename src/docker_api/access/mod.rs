@@ -129,7 +129,9 @@ impl Restricted {
             Ok(admitted) => admitted,
             Err(error) => return self.logged(&attempt, Err(error)),
         };
-        // A client that hangs up must not free its place while the manager still works for it.
+
+        // The request runs as a task of its own. Otherwise a client could free its concurrency
+        // permit by hanging up, while the manager still works for it.
         let work = async move {
             let result = self.forward(route, request).await;
             let response = self.logged(&attempt, result);
@@ -168,12 +170,14 @@ impl Restricted {
     }
 
     async fn forward(&self, route: Route, request: Request) -> Result<Response> {
+        // The request gets this listener's role, and cannot name another user.
         let (mut head, body) = request.into_parts();
         let mut origin = head.extensions.remove::<Origin>().unwrap_or_default();
         origin.actor.scope = Some(self.scope.clone());
         origin.may_delegate = false;
         let mut request = rebuild::head(&head)?;
         request.extensions_mut().insert(origin);
+
         if route == Route::Write {
             let body = rebuild::body(body).await?;
             self.write_pace.charge(body.len().max(WRITE_BYTES_MIN));
@@ -183,6 +187,7 @@ impl Restricted {
             self.log_pace.charge(1);
             self.log_pace.wait().await;
         }
+
         let respond = async {
             let Ok(response) = self.router.clone().oneshot(request).await;
             match route {
@@ -198,6 +203,7 @@ impl Restricted {
                 _ => Ok(response),
             }
         };
+
         let response = tokio::time::timeout(load::RESPONSE_TIMEOUT, respond).await;
         response.map_err(|_| {
             Error::unavailable(match route {

@@ -53,6 +53,7 @@ const FILTER_PATTERNS_MAX: usize = 8;
 pub(super) fn head(head: &Parts) -> Result<Request> {
     let (version, path) = decode_path(&head.uri);
     check("the path", path.len(), "bytes", PATH_BYTES_MAX)?;
+
     let mut uri = utf8_percent_encode(&path, ESCAPED_IN_PATH).to_string();
     // An Engine takes a path without a version for its own newest, and may reject ours.
     if full_path(&head.uri) != path {
@@ -61,6 +62,7 @@ pub(super) fn head(head: &Parts) -> Result<Request> {
     if let Some(text) = head.uri.query() {
         uri = format!("{uri}?{}", query(text)?);
     }
+
     let mut request = http::Request::builder().method(&head.method).uri(uri);
     for name in HEADERS {
         if let Some(value) = head.headers.get(name) {
@@ -108,6 +110,8 @@ fn check_filters(filters: &Filters) -> Result<()> {
                 FILTER_VALUE_BYTES_MAX,
             )?;
         }
+
+        // Label filters are compared literally.
         if matches!(key.as_str(), "label" | "node.label") {
             continue;
         }
@@ -115,6 +119,7 @@ fn check_filters(filters: &Filters) -> Result<()> {
             .iter()
             .filter(|value| value.contains(['\\', '[', '(', '*', '+', '?', '|']));
         check(&filter, patterns.count(), "patterns", FILTER_PATTERNS_MAX)?;
+
         let costly = values.iter().filter(|value| {
             ["{", r"\p", r"\P"]
                 .iter()

@@ -146,10 +146,12 @@ impl Listener {
             never = self.accept_all(&server, &mut connections) => match never {},
             _ = stop => {}
         }
+
         let Socket::Inherited(socket) = self.0 else {
             return;
         };
         drop(socket);
+
         tracing::info!("waiting for open streams to finish");
         let drained = async {
             tokio::time::sleep(DRAIN_DELAY).await;
@@ -275,7 +277,9 @@ async fn serve_connection(
         let _ = tokio::time::timeout(ACCEPT_BACKOFF, stream.write_all(TOO_MANY_CONNECTIONS)).await;
         return;
     };
-    let (router, tunnels) = (server.router.clone(), server.tunnels.clone());
+
+    let router = server.router.clone();
+    let tunnels = server.tunnels.clone();
     let draining = server.draining.clone();
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(draining.clone());
@@ -283,12 +287,14 @@ async fn serve_connection(
         request.extensions_mut().insert(tunnels.clone());
         metrics::observe(router.clone(), request.map(Body::new)).map_ok(with_version_headers)
     });
+
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .title_case_headers(true)
         .max_buf_size(server.buffer_bytes)
         .serve_connection(TokioIo::new(escape::request_lines(stream)), service);
+
     let mut connection = pin!(connection.with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,

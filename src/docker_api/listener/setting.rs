@@ -71,6 +71,7 @@ impl FromStr for ListenerSetting {
             let (key, value) = pair.with_context(|| format!("{part:?} is not KEY=VALUE"))?;
             options.0.entry(key).or_default().push(value.to_owned());
         }
+
         let (address, group) = match address.split_once("://").unwrap_or(("unix", address)) {
             ("unix", path) if !path.is_empty() => {
                 (ListenAddress::Unix(path.into()), options.take_one("group")?)
@@ -79,6 +80,8 @@ impl FromStr for ListenerSetting {
             _ => bail!("the address must be a path or tcp://HOST:PORT"),
         };
         let scope = scope(&mut options)?;
+
+        // Each step above has taken its options out, so any that is left does not apply.
         if let Some(key) = options.0.keys().next() {
             bail!(
                 "unexpected option {key:?}: every listener takes role; role=deploy takes stack and \

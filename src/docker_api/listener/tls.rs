@@ -105,8 +105,10 @@ impl Acceptor {
         let turns = permit.turns().unwrap_or_default();
         stream.set_nodelay(true)?;
         enable_keepalive(&stream)?;
+
         let handshake = async {
-            // The work begins with the client's first message.
+            // A handshake costs CPU only once the client has sent something, so a silent
+            // connection does not queue for admission.
             stream.peek(&mut [0]).await?;
             if !self.admission.admit(&turns).await {
                 return Err(io::Error::other("too many handshakes are waiting"));
@@ -115,6 +117,7 @@ impl Acceptor {
             in_turns(Some(turns), TlsAcceptor::from(config).accept(stream)).await
         };
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await??;
+
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let leaf = chain.first().ok_or(io::ErrorKind::PermissionDenied)?;
         let leaf = Certificate::from_der(leaf).map_err(io::Error::other)?;

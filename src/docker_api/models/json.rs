@@ -116,6 +116,7 @@ pub(super) fn read_value<T>(
     if version <= ApiVersion::MAX {
         return decode(Input::new(body, version));
     }
+
     let visited = Visited::default();
     let decoded = decode(Input {
         visited: Some(&visited),

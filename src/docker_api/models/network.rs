@@ -53,6 +53,7 @@ impl Fields for NetworkResource {
         let spec = network.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
         let driver = network_driver(network);
+
         w.always("Name", &annotations.name);
         w.always("Id", &network.id);
         OrDefault.write(w, "Created", &network.meta.and_then(|meta| meta.created_at));
@@ -62,6 +63,7 @@ impl Fields for NetworkResource {
             w.always("EnableIPv4", &true);
         }
         w.always("EnableIPv6", &spec.ipv6_enabled);
+
         w.object("IPAM", |w| {
             let ipam = network.ipam.clone().or(spec.ipam).unwrap_or_default();
             let driver = ipam.driver.unwrap_or_default();
@@ -72,6 +74,7 @@ impl Fields for NetworkResource {
                 &ipam.configs.into_iter().map(Pool).collect::<Vec<_>>(),
             );
         });
+
         w.always("Internal", &spec.internal);
         w.always("Attachable", &spec.attachable);
         w.always("Ingress", &spec.ingress);
@@ -83,6 +86,7 @@ impl Fields for NetworkResource {
         w.always("Containers", &Value::Null);
         w.nullable("Options", &driver.options);
         w.nullable("Labels", &annotations.labels);
+
         let subnets = status(network).unwrap_or_default().subnets;
         if !subnets.is_empty() {
             let usage = subnets.into_iter().map(|s| {

@@ -26,6 +26,7 @@ pub(super) async fn change(
     mut request: Request,
 ) -> Result<Response> {
     let mut operation = action;
+    // Of all updates, only a restart policy can start the container again.
     if action == "update" {
         let (head, body) = request.into_parts();
         let call = Call::read(Request::from_parts(head.clone(), body)).await?;
@@ -39,6 +40,7 @@ pub(super) async fn change(
         }
         operation = "set a restart policy for";
     }
+
     let encoded = utf8_percent_encode(container, NON_ALPHANUMERIC).to_string();
     // If the container or the Engine is missing, the request itself gets the proper error.
     if let Ok(details) = engine.get(&format!("/containers/{encoded}/json")).await

@@ -28,6 +28,7 @@ impl EngineConfig {
                 .ok()?,
             pid => pid,
         };
+
         let flags = fs::read_to_string(format!("/proc/{pid}/cmdline"))
             .await
             .ok()?;

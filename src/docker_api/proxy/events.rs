@@ -35,6 +35,7 @@ type Events = BoxStream<'static, io::Result<String>>;
 pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
     let call = Call::read(request).await?;
+
     let cluster = backends.swarm_request(Method::GET, &uri).await?;
     if !cluster.status().is_success() {
         return Ok(cluster);
@@ -43,11 +44,14 @@ pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Resp
     if !engine.status().is_success() {
         return Ok(engine);
     }
-    let (cluster, engine) = (lines(cluster.into_body()), lines(engine.into_body()));
+
+    let cluster = lines(cluster.into_body());
+    let engine = lines(engine.into_body());
     let max_bytes = match backends.api.context.actor.scope {
         Some(_) => MAX_LIMITED_REPLAY_BYTES,
         None => MAX_REPLAY_BYTES,
     };
+
     // Past events are sent only with `since` or `until`. With `until`, both streams end normally,
     // and each must be read to its end.
     let events = match (call.param("since"), call.param("until")) {
@@ -77,7 +81,8 @@ fn until_either_ends(first: Events, second: Events) -> Events {
 /// Sorts the events that arrive within [`REPLAY_WINDOW`] and passes later ones through.
 fn sort_replay(events: Events, max_bytes: usize) -> Events {
     let sorted = async move {
-        let (mut events, mut replay) = (events.fuse(), Vec::new());
+        let mut events = events.fuse();
+        let mut replay = Vec::new();
         let deadline = Instant::now() + REPLAY_WINDOW;
         let mut bytes = 0;
         let mut failure = None;
@@ -91,6 +96,7 @@ fn sort_replay(events: Events, max_bytes: usize) -> Events {
             bytes += event.len();
             replay.push(event);
         }
+
         replay.sort_by_cached_key(|event| {
             serde_json::from_str::<Value>(event).ok()?["timeNano"].as_i64()
         });

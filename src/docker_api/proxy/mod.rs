@@ -63,6 +63,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
     if matches!(route, Route::Swarm | Route::ServiceWrite) {
         system::check_migrated(backends, request.method(), &uri).await?;
     }
+
     match route {
         Route::ServiceWrite => {
             let request = networks::resolve_local_targets(backends, request).await?;

@@ -53,6 +53,7 @@ pub(crate) async fn resolve_local_targets(
     let mut spec = Call::read(Request::from_parts(head.clone(), body))
         .await?
         .json()?;
+
     for path in ["/TaskTemplate/Networks", "/Networks"] {
         let attachments = spec.pointer_mut(path).and_then(Value::as_array_mut);
         for attachment in attachments.into_iter().flatten().take(LOCAL_LOOKUPS_MAX) {
@@ -68,6 +69,7 @@ pub(crate) async fn resolve_local_targets(
             }
         }
     }
+
     let body = if spec.is_null() {
         String::new()
     } else {
@@ -103,6 +105,7 @@ async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -
     {
         return engine;
     }
+
     match (backends.swarm_get(uri).await, engine) {
         (Ok(cluster), Ok(mut engine)) if cluster["Id"] == engine["Id"] => {
             // Only the leader knows the address usage of the whole cluster.

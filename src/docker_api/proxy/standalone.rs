@@ -80,21 +80,26 @@ impl Proxy {
             Route::Ping => PING_PROBE_TIMEOUT,
             _ => PROBE_TIMEOUT,
         };
+
         // A write that was sent to a hung manager could take effect long after it has failed.
         if let Err(error) = self.probe(timeout).await {
             return self.route_without_manager(route, request, error).await;
         }
+
         // The manager believes this header, so a value from the client must never reach it.
         let origin = request.extensions().get::<Origin>();
         let user = origin.and_then(|origin| HeaderValue::from_str(&origin.actor.user).ok());
         let user = user.unwrap_or(HeaderValue::from_static("unknown"));
         request.headers_mut().insert(USER_HEADER, user);
-        let (method, uri) = (request.method().clone(), request.uri().to_string());
+
+        let method = request.method().clone();
+        let uri = request.uri().to_string();
         let credential = request.headers().get(AUTH_HEADER).cloned();
         let response = tokio::select! {
             response = self.manager.forward(request) => response,
             error = self.manager_lost(timeout) => Err(error),
         };
+
         match response {
             // A read has no body, and can be repeated.
             Err(error) if method.is_safe() => {
@@ -116,6 +121,7 @@ impl Proxy {
     ) -> Result<Response> {
         let error = Error::unavailable(format!("{cause}; see `systemctl status swarmd`"));
         let uri = request.uri().to_string();
+
         match route {
             Route::Swarm | Route::ServiceWrite => Err(error),
             Route::Info => {

@@ -69,6 +69,7 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     );
     let mut swarmd_info = swarmd_info?;
     let swarm = swarmd_info["Swarm"].clone();
+
     let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
@@ -79,6 +80,8 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
         }
         Err(error) => return Err(error),
     };
+
+    // The Engine is only a worker, so its own `Swarm` section would not show a manager.
     if let Some(info) = info.as_object_mut() {
         info.insert("Swarm".into(), swarm);
     }

@@ -43,6 +43,7 @@ impl Route {
         let (_, path) = decode_path(uri);
         let path = path.trim_start_matches('/');
         let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
+
         match (method.as_str(), resource, rest) {
             ("POST", "services", _) => Route::ServiceWrite,
             (_, "swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", _) => {

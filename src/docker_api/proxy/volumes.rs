@@ -95,9 +95,12 @@ async fn inspect(backends: &Backends, uri: &str) -> Result<Value> {
 }
 
 async fn remove(backends: &Backends, name: &str, request: Request) -> Result<Response> {
-    let (uri, path) = (request.uri().to_string(), request.uri().path().to_owned());
+    let uri = request.uri().to_string();
+    let path = request.uri().path().to_owned();
     let call = Call::read(request).await?;
     let request = super::upstream::request(Method::DELETE, &uri, Default::default())?;
+
+    // Without `force`, a local volume takes precedence over a cluster volume of the same name.
     let local = backends.engine.get(&path).await;
     let is_absent = match &local {
         Ok(volume) => !is_local(volume),
@@ -110,12 +113,15 @@ async fn remove(backends: &Backends, name: &str, request: Request) -> Result<Res
             backends.engine.forward(request).await
         };
     }
+
+    // With `force`, both are removed.
     if !is_absent {
         let response = backends.engine.forward(request).await?;
         if !response.status().is_success() {
             return Ok(response);
         }
     }
+
     match ask_cluster(backends, &path).await {
         Ok(volume) if is_absent || volume["Name"] == name => {
             backends.swarm_request(Method::DELETE, &uri).await

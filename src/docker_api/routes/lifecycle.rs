@@ -31,6 +31,7 @@ pub(crate) async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Respo
         "join" => (JOIN_TIMEOUT, "node joined. The attempt to join the swarm"),
         _ => (COMMAND_TIMEOUT, "the operation completed. It"),
     };
+
     let operation = async {
         match verb {
             "init" => {
@@ -47,6 +48,7 @@ pub(crate) async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Respo
         };
         Ok(empty())
     };
+
     tokio::time::timeout(timeout, operation)
         .await
         .map_err(|_| {
@@ -90,6 +92,7 @@ async fn start_node(cx: Context, command: Command) -> Result<Outcome> {
 async fn init(cx: Context, command: Command, body: Value, version: ApiVersion) -> Result<Response> {
     let is_new_cluster = matches!(command, Command::Init(..));
     let outcome = start_node(cx.clone(), command).await?;
+
     for attempt in 1.. {
         match apply_spec(&cx, &body, version).await {
             Ok(()) => break,
@@ -119,6 +122,7 @@ async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<(
     let current = cluster.spec.unwrap_or_default();
     let mut spec = current.clone();
     models::merge_cluster_spec(&mut spec, Input::new(body, version).field("Spec"))?;
+
     if current.encryption_config().auto_lock_managers {
         spec.encryption_config = current.encryption_config;
     }
@@ -131,6 +135,7 @@ async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<(
     if spec.task_defaults().log_driver.is_none() {
         spec.task_defaults.clone_from(&current.task_defaults);
     }
+
     if spec != current {
         let request = UpdateClusterRequest {
             cluster_id: cluster.id,
@@ -166,6 +171,7 @@ async fn leave(cx: &Context, force: bool) -> Result<Outcome> {
 fn manager_cannot_leave(reachable: usize, total: usize) -> Error {
     const RECOVERY: &str = "The only way to restore a swarm that has lost consensus is to \
         reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message.";
+
     let remaining = reachable.saturating_sub(1);
     let consequence = match total {
         0 => format!("Doing so may lose the consensus of your cluster. {RECOVERY}"),
@@ -178,6 +184,7 @@ fn manager_cannot_leave(reachable: usize, total: usize) -> Error {
         ),
         _ => RECOVERY.to_owned(),
     };
+
     Error::unavailable(format!(
         "You are attempting to leave the swarm on a node that is participating as a manager. \
          {consequence}"

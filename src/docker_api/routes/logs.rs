@@ -52,6 +52,7 @@ fn subscribe(
 ) -> Result<Response> {
     let container = container_of(Some(task))
         .ok_or_else(|| Error::internal("logs only supported on container tasks"))?;
+
     let format = Format {
         multiplexed: !container.tty,
         timestamps: call.flag("timestamps"),
@@ -62,7 +63,9 @@ fn subscribe(
     } else {
         "application/vnd.docker.raw-stream"
     };
-    let (channel, options) = (client.channel(), options(call)?);
+
+    let channel = client.channel();
+    let options = options(call)?;
     let reader = match client.scope() {
         Some(_) => LogReader::holding(LIMITED_HELD_BYTES_MAX, channel, selector, options),
         None => LogReader::new(channel, selector, options),
@@ -70,6 +73,7 @@ fn subscribe(
     let batches = stream::try_unfold(reader, |mut reader| async {
         reader.next().await.map(|batch| Some((batch?, reader)))
     });
+
     let chunks = batches.map(move |batch| {
         let mut out = Vec::new();
         match batch {
@@ -95,6 +99,7 @@ fn options(call: &Call) -> Result<LogSubscriptionOptions> {
             "must specify at least one of 'stdout' or 'stderr'",
         ));
     }
+
     // SwarmKit encodes "the last n lines" as -n - 1, and "all lines" as 0.
     let tail = match call.param("tail") {
         "" | "all" => 0,
@@ -108,6 +113,7 @@ fn options(call: &Call) -> Result<LogSubscriptionOptions> {
             }
         },
     };
+
     Ok(LogSubscriptionOptions {
         streams,
         follow: call.flag("follow"),

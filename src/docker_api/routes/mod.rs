@@ -60,7 +60,8 @@ impl Context {
 
 /// Checks the API version and runs the handler for the request's method and path.
 pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
-    let (version, min) = (call.version, ApiVersion::MIN);
+    let version = call.version;
+    let min = ApiVersion::MIN;
     if version < min {
         // Clients this old cannot read JSON errors.
         let message = format!(
@@ -69,6 +70,7 @@ pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
         );
         return Ok((StatusCode::BAD_REQUEST, message).into_response());
     }
+
     let segments: Vec<&str> = call.path.split('/').skip(1).collect();
     let route_min = match segments[..] {
         ["secrets", ..] | ["networks", "prune"] => ApiVersion(1, 25),
@@ -82,12 +84,14 @@ pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
             "{method} {path} requires minimum API version {route_min}"
         )));
     }
+
     if let ("POST", ["swarm", verb @ ("init" | "join" | "leave" | "unlock")]) =
         (call.method.as_str(), &segments[..])
     {
         // These operations have their own timeouts.
         return Box::pin(lifecycle::serve(cx, call, verb)).await;
     }
+
     if let ("GET", ["networks"]) | ("POST", ["networks", "create"]) =
         (call.method.as_str(), &segments[..])
         && let Ok(client) = cx.client()

@@ -85,6 +85,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
     if let Some(other) = types.find(|name| !matches!(name.as_str(), "custom" | "builtin")) {
         return Err(Error::invalid(format!("invalid filter: 'type'='{other}'")));
     }
+
     // A network is dangling if no service uses it and it is not the ingress network.
     let wants_dangling = filters.dangling()?;
     let Some(client) = client else {
@@ -92,6 +93,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
     };
     let ids = Patterns::compile(&filters, "id").await?;
     let names = Patterns::compile(&filters, "name").await?;
+
     let mut used_network_ids = HashSet::new();
     if wants_dangling.is_some() {
         let mut pages = client.pages(ListServicesRequest::default()).await?;
@@ -101,6 +103,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
             }
         }
     }
+
     let pages = client.pages(ListNetworksRequest::default()).await?;
     let is_listed = Arc::new(move |network: &Network| {
         let Annotations { name, labels, .. } = network.spec().annotations();
@@ -113,6 +116,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
             && filters.allows("type", "custom")
             && wants_dangling != Some(is_ingress(network) || used_network_ids.contains(&network.id))
     });
+
     let version = call.version;
     let pages = pages.and_then(move |page| {
         let is_listed = is_listed.clone();
@@ -132,9 +136,13 @@ pub(crate) async fn inspect(
     reference: &str,
 ) -> Result<Response> {
     call.strict_flag("verbose")?; // Validated, but has no effect.
-    let client = client.filter(|_| matches!(call.param("scope"), "" | "swarm"));
+    if !matches!(call.param("scope"), "" | "swarm") {
+        return Err(not_found(reference));
+    }
+
     let client = client.ok_or_else(|| not_found(reference))?;
     let mut network = client.network(reference).await?;
+
     if call.version.at_least(52) {
         let request = GetNetworkRequest {
             network_id: network.id,
@@ -153,6 +161,7 @@ pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Respon
         let scope_check = check_swarm_scope(&spec, input);
         Ok((spec, scope_check))
     })?;
+
     let name = spec.annotations().name.clone();
     if let Ok(client) = &client {
         let request = ListNetworksRequest::matching(vec![name.clone()], Vec::new());
@@ -170,6 +179,7 @@ pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Respon
         )));
     }
     scope_check?;
+
     let client = client.map_err(|error| Error::forbidden(error.message))?;
     let request = CreateNetworkRequest { spec: Some(spec) };
     let response = client.control().create_network(request).await?;
@@ -187,6 +197,7 @@ fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
     let enable_ipv4: Option<bool> = input.field("EnableIPv4").since(48).decode()?;
     let driver = spec.driver_config().name.as_str();
     let is_local_driver = LOCAL_DRIVERS.contains(&driver);
+
     if driver == "overlay" && scope == "local" {
         return Err(Error::forbidden(
             "cannot downgrade network scope for overlay networks",
@@ -223,6 +234,7 @@ pub(crate) async fn prune(client: Option<Client>, call: &Call) -> Result<Respons
             .ok_or_else(|| Error::invalid(format!("invalid filter 'until={text}'")))?,
         _ => return Err(Error::invalid("more than one until filter specified")),
     };
+
     let mut deleted = Vec::new();
     if let Some(client) = client {
         let pages = client.pages(ListNetworksRequest::default()).await?;
@@ -238,6 +250,7 @@ pub(crate) async fn prune(client: Option<Client>, call: &Call) -> Result<Respons
             if keep {
                 continue;
             }
+
             match remove_by_id(&client, network.id).await {
                 Ok(()) => deleted.push(name),
                 // In use, or removed concurrently.
@@ -246,6 +259,7 @@ pub(crate) async fn prune(client: Option<Client>, call: &Call) -> Result<Respons
             }
         }
     }
+
     Ok(json(
         &json!({ "NetworksDeleted": (!deleted.is_empty()).then_some(deleted) }),
     ))

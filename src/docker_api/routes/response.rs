@@ -65,6 +65,7 @@ pub(crate) async fn array<T: ToJson + Send + 'static>(
     let Some(second) = pages.try_next().await? else {
         return Ok(json(&first));
     };
+
     let mut separator = None;
     let items = stream::iter([Ok(first), Ok(second)])
         .chain(pages)
@@ -76,6 +77,7 @@ pub(crate) async fn array<T: ToJson + Send + 'static>(
             }
             chunk
         });
+
     let text = |text: &str| stream::iter([Ok(Vec::from(text))]);
     let body = Body::from_stream(text("[").chain(items).chain(text("]\n")));
     Ok(([(CONTENT_TYPE, JSON)], body).into_response())
@@ -108,6 +110,7 @@ pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, io::Result<Vec<
     } else {
         JSON
     };
+
     let mut best = (default, 0.0);
     for offer in [JSON_LINES, "application/x-ndjson", JSON_SEQUENCE] {
         for accepted in call.header("accept").replace(' ', "").split(',') {
@@ -118,6 +121,7 @@ pub(crate) fn json_stream(call: &Call, lines: BoxStream<'static, io::Result<Vec<
             }
         }
     }
+
     let separator: &[u8] = if best.0 == JSON_SEQUENCE {
         b"\x1e"
     } else {

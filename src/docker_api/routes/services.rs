@@ -22,6 +22,7 @@ use crate::docker_api::request::{ApiVersion, Call};
 pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
     let with_status = call.version.at_least(41) && call.strict_flag("status")?;
+
     let request = list_services_request::Filters {
         id_prefixes: filters.get("id").to_vec(),
         name_prefixes: filters.get("name").to_vec(),
@@ -37,6 +38,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
                 && filters.allows_runtime(runtime_name(spec.task.as_deref()))
         })
     });
+
     let version = call.version;
     let views = services.and_then(move |page| {
         let mut control = client.control();
@@ -48,6 +50,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
                     control.list_service_statuses(ListServiceStatusesRequest { services });
                 statuses = response.await?.into_inner().statuses;
             }
+
             // The manager returns one status per ID, in request order.
             let mut statuses = statuses.into_iter();
             let view = |service| ServiceView::new(service, statuses.next(), version);
@@ -90,6 +93,7 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
             )));
         }
     };
+
     let mut spec = read_spec(&client, call).await?;
     let service = client.owned(client.service(reference).await?)?;
     let auth = registry_auth(call, &service)?;
@@ -97,15 +101,18 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     keep_inexpressible_fields(&mut spec, &current, call.version);
     let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
     set_name_if_empty(&mut spec, current.annotations().name.clone());
+
     // The JSON form loses some protobuf details, such as whether an empty message is present. If
     // the client sent the spec or its task template back unchanged, keep the stored one. Otherwise
     // merely scaling a service that swarmctl or an Engine created would restart every task.
-    let (sent, stored) = (comparable(&spec), comparable(&current));
+    let sent = comparable(&spec);
+    let stored = comparable(&current);
     if sent.to_json() == stored.to_json() {
         spec = current;
     } else if sent.task.to_json() == stored.task.to_json() {
         spec.task = current.task;
     }
+
     let warning = prepare_image(&client, &mut spec, call, &auth)
         .await
         .or(dropped);
@@ -167,6 +174,7 @@ async fn drop_shared_alias(
     if client.scope().is_none() {
         return Ok(None);
     }
+
     let name = spec.annotations().name.clone();
     let mut warning = None;
     let task_networks = &mut spec.task.get_or_insert_default().networks;
@@ -179,10 +187,12 @@ async fn drop_shared_alias(
         let Some(index) = aliases.rposition(|a| is_short_name(a) && is_new(a)) else {
             continue;
         };
+
         let network = client.network(&attachment.target).await?;
         let network = network.spec().annotations();
         if client.check_owner("network", network).is_err() {
-            let (alias, network) = (attachment.aliases.remove(index), &network.name);
+            let alias = attachment.aliases.remove(index);
+            let network = &network.name;
             warning = Some(format!(
                 "{name} is not known as {alias} on the shared network {network}; use its full name"
             ));

@@ -51,6 +51,7 @@ pub(crate) fn version() -> Response {
         "GitCommit": "",
         "GoVersion": "",
     });
+
     let mut body = details.clone();
     body["Version"] = VERSION.into();
     body["Platform"] = json!({ "Name": "swarmd" });
@@ -137,6 +138,7 @@ impl Fields for Info {
             Ok((_, (managers, _))) => managers.iter().filter_map(as_peer).collect(),
             Err(_) => self.local.managers.clone(),
         };
+
         let pairing_error = self.local.pairing_error.iter();
         let warnings: Vec<String> = pairing_error
             .map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
@@ -149,11 +151,13 @@ impl Fields for Info {
                 (self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS_WARNING.into()),
             )
             .collect();
+
         let state = &self.local.state;
         let error = match (state, &self.cluster) {
             (NodeState::Inactive | NodeState::Pending | NodeState::Worker, _) | (_, Ok(_)) => "",
             (_, Err(error)) => &error.message,
         };
+
         w.object("Swarm", |w| {
             w.always("NodeID", &self.local.id);
             w.always("NodeAddr", &self.local.addr);
@@ -179,7 +183,8 @@ impl Fields for Info {
 /// behind, the response is aborted. After a regular end, `docker events` would report success.
 pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     let filters = Filters::parse(call.param("filters"))?;
-    let (since, until) = (call.time("since")?, call.time("until")?);
+    let since = call.time("since")?;
+    let until = call.time("until")?;
     let wants_past = since.or(until).is_some();
     let since = since.or_else(|| until.is_none().then(time::now));
     let window = since.as_ref().map_or(i128::MIN, time::timestamp_nanos)
@@ -187,8 +192,10 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     if window.is_empty() {
         return Err(Error::invalid("`since` time cannot be after `until` time"));
     }
+
     let (mut past, receiver) = cx.events.subscribe();
     past.retain(|event| wants_past && window.contains(&event.nanos()));
+
     let remaining = until.map_or(Duration::MAX, |until| {
         time::to_std_or_zero(Some(&time::between(&time::now(), &until)))
     });
@@ -200,6 +207,7 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     // arrive on the live stream too, and are sent only if they fall within the requested times.
     let live =
         live.try_filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
+
     let lines = stream::iter(past)
         .map(io::Result::Ok)
         .chain(live.take_until(tokio::time::sleep(remaining)))

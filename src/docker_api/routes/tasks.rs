@@ -33,6 +33,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
         up_to_date: !filters.get("_up-to-date").is_empty(),
         ..Default::default()
     };
+
     for reference in filters.get("service") {
         rpc_filters
             .service_ids
@@ -41,11 +42,13 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     for reference in filters.get("node") {
         rpc_filters.node_ids.push(client.node(reference).await?.id);
     }
+
     // The tasks of a release command are listed only on request, like its job. Clients such as
     // Prometheus look up each task's service in the list of services.
     let lists_attempts = !rpc_filters.service_ids.is_empty()
         || !rpc_filters.id_prefixes.is_empty()
         || selects_owned(&rpc_filters.labels);
+
     let request = ListTasksRequest {
         filters: Some(rpc_filters),
     };

@@ -39,12 +39,14 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
     let Some(client) = for_cluster(client, call) else {
         return Ok(json(&VolumeList(Vec::new())));
     };
+
     let names = Patterns::compile(&filters, "name").await?;
     let mut volumes = client.list_volumes(ListVolumesRequest::default()).await?;
     let mut sources = HashSet::new();
     if wants_dangling.is_some() && !volumes.is_empty() {
         sources = mounted_sources(&client).await?;
     }
+
     volumes.retain(|volume| {
         let Annotations { name, labels, .. } = volume.spec().annotations();
         let driver = full_name(&volume.spec().driver().name);
@@ -122,6 +124,7 @@ pub(crate) async fn remove(
     let Some(client) = for_cluster(client, call) else {
         return absent(no_such_volume(reference));
     };
+
     let volume = match client.volume(reference).await {
         Err(error) if error.status == http::StatusCode::NOT_FOUND => return absent(error),
         result => result?,
@@ -130,6 +133,7 @@ pub(crate) async fn remove(
     if volume.spec().annotations().name != reference && reference.len() < ID_PREFIX_LEN_MIN {
         return absent(Error::not_found(format!("volume {reference} not found")));
     }
+
     let volume_id = volume.id;
     let request = RemoveVolumeRequest { volume_id, force };
     match client.control().remove_volume(request).await {
