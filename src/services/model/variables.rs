@@ -229,10 +229,12 @@ pub(crate) fn environment(source: &impl Source, task: &Task) -> Result<Vec<Strin
             Err(_) => {}
         }
     }
+
     let is_past_start = (RUNNING..ORPHANED).contains(&observed_state(task));
     if is_runnable(task) && !is_past_start {
         return Ok(container.env.clone());
     }
+
     let emptied = container.env.iter().map(|entry| match with_lookup(entry) {
         Some((name, _)) => format!("{name}="),
         None => entry.clone(),
@@ -276,6 +278,7 @@ fn fill(
         expander: Expander::new(context),
         filled_bytes: 0,
     };
+
     let mut env = Vec::with_capacity(container.env.len());
     for entry in &container.env {
         let Some((name, template)) = with_lookup(entry) else {

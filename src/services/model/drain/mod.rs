@@ -95,6 +95,8 @@ pub(crate) fn begin(
         must_move: options.must_move,
         was_paused: earlier == Availability::Pause,
     };
+
+    // If no replica has to move, or the deadline is zero, the remaining tasks stop at once.
     match outcome(&*tx, &drain, now)? {
         Some(Outcome::Done) => cut_short(tx, node_id),
         _ => tx.put_record(&drain, node_id),
@@ -247,12 +249,14 @@ fn outcome_at_deadline(
 ) -> Result<Outcome, StoreError> {
     const REMEDY: &str =
         "allow more time with `swarmctl cluster update --drain-deadline 10m`, or add --force";
+
     if let Some(shortage) = shortage(source, drain, now)? {
         return Ok(Outcome::Failed(format!(
             "at its deadline the drain was still {shortage}; repeat the command once all replicas \
              run, {REMEDY}"
         )));
     }
+
     if drain.must_move {
         for task in source.find::<Task>(By::NodeId(drain.node_id.clone()))? {
             if task.slot != 0 && spares(source, &task)? {

@@ -79,6 +79,7 @@ pub(crate) fn initial(
     tasks.retain(|task| staying.contains_key(&task.id) || !is_broken(task));
     // The replicas that stay come first, so that they survive the truncation.
     tasks.sort_by_key(|task| !staying.contains_key(&task.id));
+
     let mut replicas = Vec::new();
     for task in tasks.iter().take(REPLICAS_MAX) {
         let mut replica = DrainedReplica {
@@ -92,6 +93,7 @@ pub(crate) fn initial(
         }
         replicas.push(replica);
     }
+
     Ok(DrainStatus {
         node_id: node_id.to_owned(),
         started_unix_seconds: now.seconds,
@@ -163,6 +165,7 @@ impl Review {
     ) -> Result<Option<Review>, StoreError> {
         let drain = view.get_record::<NodeDrain>(node_id)?;
         let stored = view.get_record::<DrainStatus>(node_id)?;
+
         let mut status = get(view, node_id)?;
         let mut failure = None;
         if let Some(status) = &mut status
@@ -173,6 +176,7 @@ impl Review {
                 failure = rejection(status);
             }
         }
+
         let is_ending = match &drain {
             Some(drain) => failure.is_some() || super::outcome(view, drain, now)?.is_some(),
             None => false,
@@ -180,6 +184,7 @@ impl Review {
         if !is_ending && status == stored {
             return Ok(None);
         }
+
         Ok(Some(Review {
             node_id: node_id.to_owned(),
             read: (drain, stored),
@@ -192,11 +197,13 @@ impl Review {
     pub(crate) fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<(), StoreError> {
         let node_id = self.node_id.as_str();
         let (drain, stored) = &self.read;
+        // A client may have changed the drain since it was examined. The next check then starts over.
         if tx.get_record::<NodeDrain>(node_id)? != *drain
             || tx.get_record::<DrainStatus>(node_id)? != *stored
         {
             return Ok(());
         }
+
         let mut status = self.status.clone();
         if let Some(drain) = drain {
             let outcome = match &self.failure {
@@ -216,6 +223,7 @@ impl Review {
                 }
             }
         }
+
         match status {
             Some(status) => tx.put_record(&status, node_id),
             None => tx.delete_record::<DrainStatus>(node_id),
@@ -228,6 +236,7 @@ fn refresh(view: &ReadTx, status: &mut DrainStatus, now: Timestamp) -> Result<()
     let node = view.get::<Node>(&status.node_id)?.unwrap_or_default();
     let mut remaining = view.find::<Task>(By::NodeId(node.id.clone()))?;
     remaining.retain(|task| !task.service_id.is_empty() && !task::has_stopped(task));
+
     let mut fates = Fates {
         view,
         waits: Waits::new(view, now),
@@ -237,7 +246,9 @@ fn refresh(view: &ReadTx, status: &mut DrainStatus, now: Timestamp) -> Result<()
         now,
     };
     fates.update(status)?;
-    // A survey may read all tasks, so it waits until nothing else keeps the drain running.
+
+    // Checking every node for the unschedulable replacements may read all tasks, so that is done
+    // only once nothing else keeps the drain running.
     if remaining.is_empty() && status.replicas.iter().all(|it| it.fate() != Fate::Moving) {
         fates.surveys_nodes = true;
         fates.update(status)?;
@@ -265,6 +276,7 @@ fn refresh(view: &ReadTx, status: &mut DrainStatus, now: Timestamp) -> Result<()
     } else {
         (State::Done, String::new())
     };
+
     status.set_state(state);
     status.message = message;
     Ok(())
@@ -310,11 +322,13 @@ impl Fates<'_> {
         if tasks.is_empty() {
             return Ok(None);
         }
+
         let (on_node, elsewhere): (Vec<_>, Vec<_>) = tasks
             .into_iter()
             .partition(|task| task.node_id == self.node_id);
         let old = on_node.iter().find(|task| task::is_runnable(task));
-        // During an update, a slot can have a task of each spec. The one that is ahead counts.
+        // During an update, a slot can have a replacement of each revision. The one that is closest
+        // to running decides the fate.
         let successor = elsewhere
             .iter()
             .filter(|task| task::is_runnable(task))
@@ -338,6 +352,7 @@ impl Fates<'_> {
         if !is_prepared && let Some(rejected) = rejected {
             return Ok(Some((Fate::Rejected, self.describe_rejection(rejected)?)));
         }
+
         Ok(Some(match (successor, old) {
             (Some(task), _) if is_unplaceable(task) => self.without_node(task)?,
             (Some(task), None) => self.under_way(task)?,
@@ -374,7 +389,7 @@ impl Fates<'_> {
         ))
     }
 
-    /// Returns the fate that a successor gives its replica if it has a node, or may get one.
+    /// Returns the fate of a replica whose replacement has a node, or may still get one.
     fn under_way(&self, successor: &Arc<Task>) -> Result<(Fate, String), StoreError> {
         if task::is_serving(successor) {
             return Ok((Fate::Moved, String::new()));
@@ -382,12 +397,14 @@ impl Fates<'_> {
         let Some(wait) = self.waits.of(successor)? else {
             return Ok((Fate::Moving, "its replacement has ended".to_owned()));
         };
+
         let age = time::elapsed(task::creation_time(successor), self.now);
         let starts_after_pull = successor.desired_state == RUNNING
             && successor.status().state() == TaskState::Preparing;
         if starts_after_pull && age >= PULL_WAIT_MAX {
             return Ok((Fate::Moved, wait.to_string()));
         }
+
         let fate = match wait.cause {
             // A dependency, a crash loop and a health check may all need the drained node.
             Cause::Dependency(_) => Fate::Moved,
@@ -399,7 +416,7 @@ impl Fates<'_> {
         Ok((fate, wait.to_string()))
     }
 
-    /// Returns the fate that a successor gives its replica if it has found no node or no address.
+    /// Returns the fate of a replica whose replacement is unschedulable, or has got no IP address.
     fn without_node(&self, successor: &Arc<Task>) -> Result<(Fate, String), StoreError> {
         let error = successor.status().err.clone();
         for claim in claims::of_task(successor) {
@@ -410,12 +427,14 @@ impl Fates<'_> {
                 }
             }
         }
+
         if !self.surveys_nodes {
             return Ok((Fate::Staying, error));
         }
         let Some(wait) = self.waits.of(successor)? else {
             return Ok((Fate::Staying, error));
         };
+
         // The error may be out of date, or a node may have yet to register with a new leader.
         let may_get_node = wait.survey.as_ref().is_some_and(|survey| {
             let mut rejections = survey.rejections.iter();

@@ -27,18 +27,25 @@ pub(super) fn unproven(
     if !is_stateful || !task::is_replicated(service) {
         return Ok(Vec::new());
     }
+
+    // The service would fill the slots that have data first, and then the lowest others.
     let with_data = stored::slots_with_data(source, service)?;
-    let mut slots = Vec::from_iter(with_data.keys().copied());
+    let mut slots: Vec<_> = with_data.keys().copied().collect();
     slots.sort_by_key(|slot| with_data[slot]);
     slots.extend((1..=count).filter(|slot| !with_data.contains_key(slot)));
     slots.truncate(count as usize);
+
+    // A node that still runs the backup's task proves that the slot's data has not moved.
     for task in source.find::<Task>(By::ServiceId(service.id.clone()))? {
         if tasks::is_started(&task) && task.status().state() >= TaskState::Starting {
             let node = source.record_or_default::<RestoredNode>(&task.node_id)?;
             let is_running = node.has_reported && !node.missing_task_ids.contains(&task.id);
-            slots.retain(|slot| !is_running || *slot != task.slot);
+            if is_running {
+                slots.retain(|slot| *slot != task.slot);
+            }
         }
     }
+
     let replica = |slot| Replica::of_service(service, slot);
     Ok(slots.into_iter().filter_map(replica).collect())
 }

@@ -27,6 +27,7 @@ pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError
     if super::phase(view)? != RestorePhase::Running {
         found.push("the pause after the restore would end; run `swarmctl cluster resume`".into());
     }
+
     for restored in super::nodes(view)? {
         let Some(node) = view.get::<Node>(&restored.node_id)? else {
             continue;

@@ -162,6 +162,7 @@ impl OldHosts {
         let Some(node) = refused else {
             return Ok(());
         };
+
         // The new host itself calls with the old key if it has a copy of Docker's directory.
         if let Some(ip) = caller.remote_addr.map(|addr| addr.ip().to_canonical())
             && ip.to_string() != node.status().addr
@@ -179,7 +180,7 @@ impl OldHosts {
         caller: &Caller,
         connection: &Connection,
     ) -> Result<Option<Arc<Node>>, StoreError> {
-        // Only the first manager sees the caller's certificate.
+        // A forwarded call has the certificate of the forwarding manager, which made this check.
         if caller.forwarded_by.is_none()
             && let Some(keys) = source.get_record::<ReplacedKeys>(&caller.node_id)?
             && let Some(node) = source.get::<Node>(&caller.node_id)?

@@ -74,6 +74,7 @@ impl RestoredNode {
                 desired_state: SHUTDOWN,
                 ..Task::default()
             };
+
             // An Engine that has restarted finds the container by this name, which may be an ID.
             task.annotations.get_or_insert_default().name = it.container_id.clone();
             // An Engine requires an image, but pulls none for a task that it is told to stop.
@@ -81,6 +82,7 @@ impl RestoredNode {
                 image: "placeholder".to_owned(),
                 ..ContainerSpec::default()
             }));
+
             let state = if it.has_ended { SHUTDOWN } else { RUNNING };
             task.status.get_or_insert_default().state = state;
             task
@@ -255,6 +257,7 @@ impl Inventory {
         let mut missing = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
         missing.retain(|task| !task::has_stopped(task) && !self.known.contains(&task.id));
         missing.truncate(TASKS_PER_NODE_MAX);
+
         edit_node(tx, node_id, |node| {
             // Once a node has had assignments, an unknown task is one that was removed on purpose.
             let accepts_new = Gate::of(phase, Some(&*node)) == Gate::Closed;
@@ -266,6 +269,7 @@ impl Inventory {
                     node.placeholders.insert(id.clone(), reported.clone());
                 }
             }
+
             if !node.has_reported {
                 node.missing_task_ids = missing.iter().map(|task| task.id.clone()).collect();
             }

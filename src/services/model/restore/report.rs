@@ -32,10 +32,12 @@ impl RestoreReport {
         let mut report = RestoreReport::default();
         report.set_phase(super::phase(view)?);
         report.archive_unix_seconds = super::archive_time(view)?;
+
         let names = homes.node_names();
         let states = super::nodes(view)?;
         report.is_preliminary =
             report.phase() == RestorePhase::Comparing && !states.iter().any(|it| it.is_awaited());
+
         for state in states {
             if let Some(former_name) = &state.former_name
                 && let Some(node) = view.get::<Node>(&state.node_id)?
@@ -49,6 +51,7 @@ impl RestoreReport {
             if report.phase().is_paused() {
                 report.unknown_hosts.extend(state.unknown_host.clone());
             }
+
             if let Some(node) = view.get::<Node>(&state.node_id)?
                 && (!state.has_reported || !state.placeholders.is_empty())
             {
@@ -61,6 +64,7 @@ impl RestoreReport {
                 });
             }
         }
+
         report.nodes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(report)
     }
@@ -91,21 +95,27 @@ impl RestoreReport {
         let name = &service.spec().annotations().name;
         let nodes =
             BTreeMap::from_iter(all.iter().filter_map(|replica| place(self, homes, replica)));
-        let mut candidates = Vec::from_iter(self.nodes.iter().flat_map(|node| &node.state));
-        // A constraint would bring all replicas to one node.
+
+        // The remedy is a constraint to one node, so it is offered only for a single replica. Nodes that
+        // run an unknown container are the likeliest, and come first.
+        let mut candidates: Vec<_> = self.nodes.iter().flat_map(|node| &node.state).collect();
         let is_single = task::replicas(service) <= 1;
         candidates.retain(|it| is_single && it.has_reported && !nodes.contains_key(&it.node_id));
         candidates.sort_by_key(|node| node.running_count() == 0);
+
         let remedies = candidates.into_iter().filter_map(|candidate| {
             let node = homes.nodes().get(&candidate.node_id)?;
             let mut unmet = service.spec().task().placement().constraints.clone();
             unmet.retain(|constraint| !pin::admits(slice::from_ref(constraint), node));
-            let (id, host, flags) = (&node.id, node_display_name(node), removal_flags(&unmet));
+            let id = &node.id;
+            let host = node_display_name(node);
+            let flags = removal_flags(&unmet);
             Some(format!(
                 "only if it last ran on node {host}, run `docker service update -d \
                  {flags}--constraint-add node.id=={id} {name}`"
             ))
         });
+
         let awaits_volume = self.awaited_volumes.iter().any(|volume| {
             nodes.contains_key(&volume.node_id) && all.iter().any(|it| it.writes(&volume.name))
         });

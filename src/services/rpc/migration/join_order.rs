@@ -81,6 +81,7 @@ async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
         get_node(&member.node_id)
             .is_some_and(|swarmd| pair::engine_id(&swarmd).is_some_and(|id| id != node_id))
     };
+
     if let Some(node) = get_node(node_id)
         && node.role() == NodeRole::Manager
         && let Some(members) = raft.members()
@@ -92,6 +93,7 @@ async fn is_blocked(store: &Store, raft: &Handle, node_id: &str) -> bool {
         {
             return true;
         }
+
         let swarmd_id = pair::swarmd_id(&node);
         if let Some(swarmd) = members.iter().find(|it| Some(&*it.node_id) == swarmd_id) {
             return answers_on_engine_port(swarmd).await;

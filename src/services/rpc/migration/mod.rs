@@ -156,6 +156,7 @@ impl MigrationService {
                     "cannot remove manager {id}: {error}"
                 )));
             }
+
             // Wait until the Engine has stopped its manager. If it is demoted before that, it keeps
             // its raft data.
             let stopped = async {
@@ -165,12 +166,14 @@ impl MigrationService {
             };
             let _ = tokio::time::timeout(STOP_TIMEOUT, stopped).await;
         }
+
         if let Some(member) = next_engine_member() {
             return Err(Status::aborted(format!(
                 "manager {} has rejoined",
                 member.node_id
             )));
         }
+
         let demote = |tx: &mut Tx| {
             engine_ids
                 .iter()
@@ -247,6 +250,7 @@ impl MigrationService {
     async fn remove_owned_jobs(&self) -> Result<(), Status> {
         let services = read(&self.store, |view| view.find::<Service>(By::All)).await;
         let mut services = services.map_err(store_status)?;
+
         let goal = |service: &Service| Workload::of(service).goal;
         if let Some(stopped) = services.iter().find(|it| goal(it) == Goal::Stopped) {
             let name = &stopped.spec().annotations().name;
@@ -255,6 +259,7 @@ impl MigrationService {
                  or remove it first"
             )));
         }
+
         services.retain(|it| goal(it) == Goal::Held || release::is_owned(it));
         if let Some(busy) = services.iter().find(|it| goal(it).has_tasks()) {
             let name = &busy.spec().annotations().name;
@@ -263,7 +268,8 @@ impl MigrationService {
                  service explain {name}`"
             )));
         }
-        let ids = Vec::from_iter(services.iter().map(|job| job.id.clone()));
+
+        let ids: Vec<String> = services.iter().map(|job| job.id.clone()).collect();
         let removed = update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| {
             let job = tx.get::<Service>(id)?;
             if job.is_some_and(|job| !Workload::of(&job).goal.has_tasks()) {
@@ -286,6 +292,7 @@ impl MigrationService {
                 check_engine_promotion(tx, &engine, self.allow_engine_managers)?;
                 set_role(tx, id, NodeRole::Manager)?;
             }
+
             // Unless drained, the `swarmd` node would be assigned containers by an Engine leader.
             let mut node = Arc::unwrap_or_clone(node);
             node.spec
@@ -293,6 +300,7 @@ impl MigrationService {
                 .set_availability(Availability::Drain);
             tx.update(node)?;
         }
+
         // Extend the heartbeat timeout now, not after the commit, because the transaction may
         // commit even if this call is cancelled or fails. If it does not commit, the only effect is
         // that failed nodes are marked down later.

@@ -36,6 +36,7 @@ async fn check(request: Request) -> Result<Request, Status> {
     let Some(method) = method.filter(is_write) else {
         return Ok(Request::from_parts(parts, body));
     };
+
     // A gRPC frame is a prefix with the length, followed by the message.
     let frame = axum::body::to_bytes(body, PREFIX_BYTES + MESSAGE_BYTES_MAX)
         .await
@@ -45,6 +46,7 @@ async fn check(request: Request) -> Result<Request, Status> {
         &format!("{method}Request"),
         frame.get(PREFIX_BYTES..).unwrap_or_default(),
     );
+
     let fields = unknown.report();
     if !fields.is_empty() {
         return Err(Status::invalid_argument(format!(

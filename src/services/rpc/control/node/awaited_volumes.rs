@@ -28,6 +28,7 @@ fn check_count(count: usize) -> ControlResult<()> {
 /// Has the volumes checked again or, with `allow_empty`, ends their wait.
 pub(crate) fn accept(tx: &mut Tx, request: &AcceptVolumesRequest) -> ControlResult<()> {
     check_count(request.names.len())?;
+
     let mut volumes = Vec::new();
     for name in &request.names {
         let found = tx.find_records(Query::awaited_named(name))?;
@@ -39,6 +40,7 @@ pub(crate) fn accept(tx: &mut Tx, request: &AcceptVolumesRequest) -> ControlResu
         }
         volumes.extend(found.into_iter().map(|stored| stored.record));
     }
+
     for mut volume in volumes {
         if request.allow_empty {
             awaited::end(tx, &volume.node_id, &volume.name)?;
@@ -97,6 +99,7 @@ fn find_due(
         response.is_any_awaited = true;
         Ok(ControlFlow::Break(()))
     })?;
+
     let mut obsolete = Vec::new();
     view.try_each_record(Query::due_for_check(), |stored| {
         let volume = stored.record;

@@ -34,6 +34,7 @@ pub(super) fn list(view: &ReadTx) -> Result<Vec<ClusterVolumeSummary>, StoreErro
             attachments: volume.publish_status.iter().map(summarize).collect(),
         });
     }
+
     summaries.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(summaries)
 }
@@ -61,6 +62,7 @@ pub(super) fn release(
 ) -> ControlResult<ReleaseVolumeResponse> {
     let volume = tx.find::<Volume>(By::Name(request.name.clone()))?.pop();
     let volume = volume.unwrap_or_default();
+
     let mut released = Vec::new();
     let mut refusal = ControlError::not_found("record of volume", &request.name);
     for status in &volume.publish_status {
@@ -79,10 +81,12 @@ pub(super) fn release(
     if released.is_empty() {
         return Err(refusal);
     }
+
     let mut response = ReleaseVolumeResponse::default();
     for status in released {
         let current = tx.get::<Volume>(&volume.id)?.ok_or(StoreError::NotExist)?;
-        let (current, node_id) = (Arc::unwrap_or_clone(current), &status.node_id);
+        let current = Arc::unwrap_or_clone(current);
+        let node_id = &status.node_id;
         if state::has_detach_failed(status) {
             state::skip_detach(tx, current, node_id)?;
             response.skipped_node_ids.push(node_id.clone());
@@ -104,9 +108,12 @@ fn find_objection(
     let Some(node) = tx.get::<Node>(&status.node_id)? else {
         return Ok(None);
     };
-    let (id, name) = (&node.id, node_display_name(&node));
+
+    let id = &node.id;
+    let name = node_display_name(&node);
     let holders = state::holders(tx, volume)?;
     let mut kept = holders.iter().filter(|task| task::is_runnable(task));
+
     Ok(match status.state() {
         State::PendingUnpublish => None,
         _ if task::is_down(&node) => kept.find(|task| task.node_id == *id).map(|task| {

@@ -51,16 +51,21 @@ pub(super) async fn drain_node(
         force: request.force,
         must_move: request.start_first && !request.force,
     };
-    let planning = control.list_for_write(move |view| {
-        let node = fetch::<Node>(view, &node_id)?;
-        Ok(Plan::new(view, &node, options, Now::system().wall)?)
-    });
-    let plan = planning.await?;
+
+    // The forecast may read all tasks, so it runs on a view, outside the transaction.
+    let plan = control
+        .list_for_write(move |view| {
+            let node = fetch::<Node>(view, &node_id)?;
+            Ok(Plan::new(view, &node, options, Now::system().wall)?)
+        })
+        .await?;
     if request.dry_run || plan.response.refusal.is_some() {
         return Ok(plan.response);
     }
-    let begin = move |tx: &mut Tx| begin(tx, &request.node_id, options, plan);
-    control.update(begin).await
+
+    control
+        .update(move |tx: &mut Tx| begin(tx, &request.node_id, options, plan))
+        .await
 }
 
 /// Drains the node, unless the plan is out of date.
@@ -74,6 +79,7 @@ fn begin(
     let mut response = plan.response;
     let mut node = fetch::<Node>(tx, node_id)?;
     let earlier = node.spec().availability();
+
     if earlier != Availability::Drain && !options.force {
         // Two drains at once would each count on the node of the other.
         let refusal = if status::drained_node_ids(&*tx)? == plan.drained_ids {
@@ -86,6 +92,7 @@ fn begin(
             return Ok(response);
         }
     }
+
     let mut next = match status::get(&*tx, node_id)? {
         // A repeated request has the same replicas examined again.
         Some(stored) if !stored.is_undone => DrainStatus {
@@ -102,6 +109,7 @@ fn begin(
     spec.set_availability(Availability::Drain);
     trim_attachments(&mut node);
     tx.update(node)?;
+
     if earlier != Availability::Drain {
         drain::begin(tx, node_id, options, earlier)?;
     } else if options.force {
@@ -135,12 +143,14 @@ impl Plan {
         };
         plan.response.may_be_undone =
             options.must_move || (!options.force && has_budgeted_task(view, node)?);
-        // Such a node loses its tasks whatever we decide.
+
+        // A node that is already down or drained loses its tasks anyway, so a refusal saves none.
         if !task::is_down_drained_or_removed(Some(node))
             && let Some(refusal) = plan.examine(view, node, options, now)?
         {
             plan.response.refusal = Some(refusal.describe(view, node)?);
         }
+
         plan.response.status = Some(status::initial(view, &node.id, &plan.staying, now)?);
         Ok(plan)
     }
@@ -153,18 +163,20 @@ impl Plan {
         options: Options,
         now: Timestamp,
     ) -> Result<Option<Refusal>, StoreError> {
-        // This check is cheap, and a client may repeat it for minutes.
+        // The budgets come first, because that check is cheap and a client may retry for minutes.
         if !options.force
             && let Some(shortage) = drain::obstacle(view, node, now)?
         {
             return Ok(Some(Refusal::Budget(shortage)));
         }
+
         let mut replicas = status::replicas_on(view, &node.id)?;
         let missed_node = self.try_moves(view, node, &replicas, now)?;
         self.warn_about_volumes(view, node, &replicas)?;
         if options.force {
             return Ok(None);
         }
+
         if missed_node.is_some() {
             return Ok(missed_node);
         }
@@ -184,8 +196,8 @@ impl Plan {
         exceeded_budget(view, &replicas, now)
     }
 
-    /// Notes the `replicas` that find no other node. Returns a refusal if one of them would fit on
-    /// a node that is away.
+    /// Records the `replicas` that no other node can take. Returns a refusal if one of them would fit
+    /// on a node that is down, not connected, or still drained by this command.
     fn try_moves(
         &mut self,
         view: &ReadTx,
@@ -212,6 +224,7 @@ impl Plan {
                     .insert(old.id.clone(), status::NO_SUCCESSOR.to_owned());
             }
         }
+
         let mut forecast = Forecast::new(view, node, &successors)?;
         for (id, cause) in forecast.unplaced() {
             if let Some(old) = predecessors.get(id) {
@@ -229,6 +242,7 @@ impl Plan {
                 reconnecting.push(other);
             }
         }
+
         // After an election, the nodes that are about to register may be enough.
         for nodes in [reconnecting, away] {
             if let Some((task_id, node_id)) = forecast.bring_back(&nodes).first()
@@ -376,6 +390,7 @@ fn exceeded_budget(
                 let replicas = members.iter().map(|task| short_task_name(task)).collect();
                 return Ok(Some(Refusal::TooManyStay { replicas, limit }));
             }
+
             let stays = |task: &Task| members.iter().any(|member| member.id == task.id);
             if let Some(shortage) = Shortage::without_all(view, &service, first, stays, now)? {
                 return Ok(Some(Refusal::Budget(shortage)));
@@ -459,6 +474,7 @@ impl Refusal {
                 "repeat the command".to_owned(),
             ),
         };
+
         let name = node_display_name(node);
         let mut refusal = DrainRefusal {
             reason: format!("cannot drain node {name}: {cause}"),

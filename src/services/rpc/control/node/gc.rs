@@ -61,6 +61,7 @@ pub(crate) async fn sweep(
     let Some(members) = membership.members() else {
         return Ok(());
     };
+
     let mut nodes = store.view(|tx| tx.find::<Node>(By::All))?;
     let cluster = store.view(default_cluster)?;
     let down_retention = cluster.as_deref().and_then(down_retention);
@@ -69,12 +70,14 @@ pub(crate) async fn sweep(
             || down_retention.is_some_and(|retention| is_expired_worker(node, retention, now))
     };
     nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
+
     let removal = Removal {
         unix_seconds: now.seconds,
         ..Removal::default()
     };
     for node in nodes {
         let remove_if_stale = |tx: &mut Tx| -> ControlResult<Option<OrphanOutcome>> {
+            // The node may have connected since the scan.
             let current = tx.get::<Node>(&node.id)?;
             if !current.is_some_and(|current| is_stale(&current))
                 || has_runnable_tasks(tx, &node.id)?
@@ -84,6 +87,7 @@ pub(crate) async fn sweep(
             remove(tx, &node.id, Some(&members), &removal).map(Some)
         };
         let removed = store.update(remove_if_stale).await?;
+
         if removed == Some(OrphanOutcome::NeedsBatches) {
             orphans::orphan_with_retries(store, &node.id).await?;
         }
@@ -91,6 +95,7 @@ pub(crate) async fn sweep(
             tracing::info!(node_id = node.id, "removed stale node");
         }
     }
+
     purge_expired_overflowed(store, now).await
 }
 
@@ -130,6 +135,7 @@ impl admission::Nodes for ControlService {
             force: true,
             ..Removal::default()
         };
+
         let remove_if_new = move |tx: &mut Tx| {
             let created = tx
                 .get::<Node>(node_id)?
@@ -139,6 +145,7 @@ impl admission::Nodes for ControlService {
             }
             remove(tx, node_id, members.as_deref(), &removal)
         };
+
         Box::pin(async move {
             let result = match self.store.update(remove_if_new).await {
                 Ok(OrphanOutcome::NeedsBatches) => {

@@ -86,8 +86,9 @@ impl ControlService {
         let desired_role = check_spec(&spec)?;
         let members = self.members.members();
         let allow_engines = self.options.allow_engine_managers;
-        // This must precede the write, because the role manager acts as soon as it sees the new
-        // role.
+
+        // A forced demotion is registered before the write, because the role manager acts as soon as
+        // it sees the new role.
         let forced_id = (force && desired_role == NodeRole::Worker).then(|| {
             let node = self.store.view(|tx| tx.get::<Node>(&request.node_id));
             let node = node.ok().flatten().filter(|_| merge_pairs);
@@ -97,11 +98,14 @@ impl ControlService {
         if let Some(id) = &forced_id {
             self.members.set_force_demotion(id, true);
         }
+
         let group = self.members.clone();
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
             let mut node = fetch::<Node>(tx, &request.node_id)?;
             pair::preserve_record(&node, &mut spec);
-            let (mut current, requested) = (node.spec().clone(), spec.clone());
+            let mut current = node.spec().clone();
+            let requested = spec.clone();
+
             let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
                 if is_desired_manager(node) && desired_role == NodeRole::Worker {
                     check_demotion(tx, node, members.as_deref(), force)?;
@@ -117,7 +121,7 @@ impl ControlService {
                 }
                 Ok(())
             };
-            if let Some(id) = pair::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
+            if merge_pairs && let Some(id) = pair::hidden_swarmd_id(&node) {
                 // The role belongs to the swarmd node; the Engine stays a worker.
                 let mut swarmd = fetch::<Node>(tx, id)?;
                 check_role(tx, &swarmd)?;
@@ -128,12 +132,14 @@ impl ControlService {
             } else {
                 check_role(tx, &node)?;
             }
+
             if !only_drains_or_demotes(&current, &requested) {
                 set_version(&mut node, version);
             }
             node.spec = Some(spec);
             trim_attachments(&mut node);
             let node = tx.update(node)?;
+
             let changes_availability = current.availability != requested.availability;
             if changes_availability {
                 tx.delete_record::<DrainStatus>(node.id.as_str())?;
@@ -144,6 +150,7 @@ impl ControlService {
             }
             Ok(node)
         };
+
         // A cancelled request must not leave the force set for a later demotion.
         let control = self.clone();
         let write = async move {
@@ -171,6 +178,7 @@ impl ControlService {
         let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
+
         // Scripts remove a manager right after `docker node demote`, which does not wait.
         let deadline = Instant::now() + DEMOTION_TIMEOUT;
         while self.is_leaving_group(&request.node_id) && Instant::now() < deadline {
@@ -179,6 +187,7 @@ impl ControlService {
         if request.force {
             self.finish_drain(&request.node_id).await?;
         }
+
         let members = self.members.members();
         let control = self.clone();
         self.write(async move {
@@ -197,6 +206,7 @@ impl ControlService {
                 remove(tx, id)
             });
             removed.await?;
+
             for id in unfinished {
                 orphans::orphan_with_retries(&control.store, &id).await?;
             }
@@ -219,7 +229,9 @@ impl ControlService {
                 Ok(!task.service_id.is_empty() && !task::has_stopped(&task))
             })
         };
-        let (start, mut connected_at) = (Instant::now(), Instant::now());
+
+        let start = Instant::now();
+        let mut connected_at = start;
         while connected_at.elapsed() < STOP_TIMEOUT
             && let Some(node) = self.store.view(|view| view.get::<Node>(id))?
             && is_leaving(&node)
@@ -231,6 +243,8 @@ impl ControlService {
                 self.update(move |tx: &mut Tx| Ok(drain::cut_short(tx, &id)?))
                     .await?;
             }
+
+            // After an election, the agent can receive the stops only once it has reconnected.
             if node.status().state() == node_status::State::Unknown
                 && start.elapsed() < RECONNECT_TIMEOUT
             {
@@ -263,6 +277,7 @@ impl Scan for ListNodesRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let members = control.members.members().unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+
         // The role index cannot serve the merged view, where an Engine has its `swarmd`'s role.
         let by_role = any_of(filters.roles().filter(|_| !merge_pairs).map(By::Role));
         let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
@@ -270,6 +285,7 @@ impl Scan for ListNodesRequest {
             .selectors()
             .into_iter()
             .chain([by_role, by_membership]);
+
         tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
             let node = if !merge_pairs {
@@ -323,6 +339,7 @@ pub(in crate::services) fn check_engine_promotion(
     if !is_docker_engine(node) {
         return Ok(());
     }
+
     let reason = if !allow_engine_managers {
         "a Docker Engine cannot be a manager of this cluster; on that host, run `swarmd-pair \
          enable` (or swarmd --pair-engine) and join with the manager token"
@@ -356,9 +373,14 @@ fn check_demotion(
             "attempting to demote the last manager of the swarm",
         ));
     }
+
     let members = members.ok_or_else(membership_unknown)?;
-    // Skip the quorum check if the demotion is forced or the node is not a raft member.
-    let Some(member) = members::of_node(members, &node.id).filter(|_| !force) else {
+    if force {
+        return Ok(());
+    }
+
+    // Demoting a node that is not a raft member leaves the quorum as it is.
+    let Some(member) = members::of_node(members, &node.id) else {
         return Ok(());
     };
     members::check_removal(members, member.raft_id).map_err(|shortage| {
@@ -388,6 +410,7 @@ pub(super) fn remove(
             )));
         }
     }
+
     // A demoted node may still be a raft member. Its peers reject it once its certificate is
     // revoked, but they may need its vote to remove it, or its copy of the state.
     if members::of_node(members.unwrap_or_default(), id).is_some() {
@@ -401,12 +424,14 @@ pub(super) fn remove(
             "node {id} is not down and can't be removed"
         )));
     }
+
     // The log entry of a deletion holds the whole object, and Docker Engine managers store
     // descriptions and attachments of any size.
     let is_trimmed = trim_attachments(&mut node);
     if node.description.as_mut().is_some_and(truncate_description) || is_trimmed {
         tx.update(node.clone())?;
     }
+
     // A node that has never had a certificate needs no revocation.
     if node.certificate().status().state() != issuance_status::State::Pending {
         let mut cluster = default_cluster(tx)?;
@@ -417,6 +442,7 @@ pub(super) fn remove(
         network_keys::request_replacement(tx)?;
         update_keeping_spec(tx, cluster)?;
     }
+
     pairs::unpair(tx, &mut node)?;
     tx.delete::<Node>(id)?;
     tx.delete_record::<DrainStatus>(id)?;

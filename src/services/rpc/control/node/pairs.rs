@@ -25,6 +25,7 @@ pub(super) fn create(
 ) -> ControlResult<()> {
     let mut swarmd = fetch::<Node>(tx, manager_id)?;
     let mut engine = fetch::<Node>(tx, &request.engine_id)?;
+
     // The join address is the manager address through which the Engine joined the cluster.
     let stored_addr = pair::join_addr(&engine).map(str::to_owned);
     let join_addr = match request.join_addr.as_str() {
@@ -33,12 +34,14 @@ pub(super) fn create(
         addr => Some(addr),
     };
     let local_addr = Some(request.local_addr.as_str()).filter(|addr| !addr.is_empty());
+
     let stored = engine.clone();
     // Until it is paired, an Engine has the source address of its session, which may be private.
     if !request.advertised_ip.is_empty() && is_worker(&engine) {
         let status = engine.status.get_or_insert_default();
         status.addr.clone_from(&request.advertised_ip);
     }
+
     // If they are already paired, only update the addresses. Each node stores its partner's ID.
     // Check both, because a Docker Engine that leads the cluster erases that ID from any node that
     // it updates.
@@ -50,6 +53,7 @@ pub(super) fn create(
         }
         return Ok(());
     }
+
     if swarmd.role() != NodeRole::Manager {
         return Err(ControlError::precondition(format!(
             "cannot pair node {manager_id}: not a manager"
@@ -61,6 +65,7 @@ pub(super) fn create(
             engine.id
         )));
     }
+
     // `activate` marks an Engine that has just joined, and so has a new node ID. To keep satisfying
     // placement constraints, it inherits the labels and availability of the previously paired
     // Engine, or else of the `swarmd` node.
@@ -72,12 +77,14 @@ pub(super) fn create(
         let availability = request.initial_availability;
         pair::inherit_placement(&mut engine, previous.as_deref(), &swarmd, availability);
     }
+
     if pair::engine_id(&swarmd) != Some(&engine.id) {
         unpair(tx, &mut swarmd)?;
     }
     if pair::swarmd_id(&engine) != Some(manager_id) {
         unpair(tx, &mut engine)?;
     }
+
     pair::link(&mut swarmd, &mut engine);
     pair::set_addresses(&mut engine, join_addr, local_addr);
     tx.update(swarmd)?;
@@ -104,6 +111,7 @@ pub(super) fn replace_engine(
     if !caller.local || !host::is_replaceable(&*tx, engine_id)? {
         return Err(refusal());
     }
+
     let cluster = default_cluster(tx)?;
     let token = JoinToken::generate(load_root_ca(&cluster)?.digest(), cluster.fips);
     let token = token.map_err(ControlError::internal)?;
@@ -114,6 +122,7 @@ pub(super) fn replace_engine(
     engine.set_role(NodeRole::Worker);
     let spec = engine.spec.get_or_insert_default();
     spec.set_desired_role(NodeRole::Worker);
+
     // The first session replaces the Engine's list of managers, so it must not name the old host.
     pair::set_addresses(&mut engine, None, Some(&request.local_addr));
     engine.status.get_or_insert_default().addr = request.advertised_ip.clone();

@@ -68,6 +68,7 @@ pub(super) fn revoke(
         let expiry = Some(expiry);
         list.insert(node.id.clone(), BlacklistedCertificate { expiry });
     }
+
     let stored = StoredRemovedNode {
         info: Some(RemovedNode {
             node_id: node.id.clone(),
@@ -136,11 +137,13 @@ pub(crate) fn removed_node_predicate(
     let unavailable = |error: &StoreError| {
         Status::unavailable(format!("cannot check certificate revocation: {error}"))
     };
+
     move |node_id| {
         let record = store.view(|tx| tx.record_or_default(node_id));
         if if_overflowed(record.map_err(|error| unavailable(&error))?).is_some() {
             return Ok(true);
         }
+
         let (cluster, changes) = &mut *cache.lock();
         // Reload after a failed read, a change to the cluster, or the loss of the subscription.
         if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
@@ -164,6 +167,7 @@ pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> C
     };
     let store_handle = store.clone();
     let nodes = blocking(move || store_handle.view(list_overflowed_revocations)).await?;
+
     let mut batch = store.batch();
     for node in nodes.into_iter().filter(is_expired) {
         let purge = |tx: &mut Tx| -> Result<(), StoreError> {
@@ -192,6 +196,7 @@ fn restorable_fields(node: &Node) -> Node {
         }),
         ..issued.clone()
     });
+
     Node {
         id: node.id.clone(),
         spec: node.spec.clone(),
@@ -387,10 +392,12 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         None => stored.clone().and_then(if_overflowed),
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
+
     let encoded = stored.as_ref().map(|stored| stored.node.as_slice());
     let mut node = Node::decode(encoded.unwrap_or_default()).unwrap_or_default();
     id.clone_into(&mut node.id);
     check_certificate(&node, &cluster, clock)?;
+
     let spec = node.spec.get_or_insert_with(|| NodeSpec {
         membership: Membership::Accepted as i32,
         ..Default::default()
@@ -403,6 +410,8 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         message: "restored; waiting for the node to register".to_owned(),
         ..Default::default()
     });
+
+    // A former pair is linked again, unless its Engine is gone or has another `swarmd` by now.
     pair::unlink(&mut node);
     if let Some(engine) = tx.get::<Node>(&removed.engine_id)?
         && pair::swarmd_id(&engine).is_none()
@@ -411,6 +420,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         pair::link(&mut node, &mut engine);
         tx.update(engine)?;
     }
+
     cluster::update_keeping_spec(tx, cluster)?;
     tx.delete_record::<StoredRemovedNode>(id)?;
     tx.create(node)?;

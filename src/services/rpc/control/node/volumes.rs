@@ -71,6 +71,7 @@ async fn release_local(
     if keys.is_empty() {
         return Err(ControlError::not_found("record of volume", &name));
     }
+
     let released = edit_all(control, keys, move |tx, volume, copy| {
         let is_released = matches(volume, copy) && !is_in_use(tx, volume, copy)?;
         Ok(if is_released {
@@ -102,6 +103,7 @@ pub(super) async fn transfer(
     control
         .read_object(&request.to_node_id, |_: Option<Node>| ())
         .await?;
+
     let keys = find(control, move |_, copy| copy.node_id == from).await?;
     let transferred = edit_all(control, keys, move |tx, _, copy| {
         if copy.node_id != request.from_node_id {
@@ -198,6 +200,7 @@ async fn edit_all(
             };
             changed.extend(writer.transact(edit_chunk).await?);
         }
+
         changed.retain(|volume| !volume.copies.is_empty());
         Ok(changed)
     };
@@ -215,6 +218,7 @@ fn edit(
     let mut new = old.clone();
     let mut changed = Vec::new();
     let mut released = Vec::new();
+
     for service in stored::services(&old) {
         let mut copies = Vec::new();
         for copy in stored::copies_of(&old, service) {
@@ -260,9 +264,11 @@ fn edit(
         }
         stored::set_copies(&mut new, service, copies);
     }
+
     if new != old {
         stored::put(tx, &new)?;
     }
+
     for (service, node_id) in released {
         pin::void_if_lost(tx, service, &node_id)?;
     }
@@ -271,6 +277,7 @@ fn edit(
             tasks::release_if_homeless(tx, &task)?;
         }
     }
+
     Ok(LocalVolume {
         copies: changed.into_iter().map(Into::into).collect(),
         ..old
