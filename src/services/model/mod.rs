@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 pub mod cron;
 pub mod csi;
 pub(crate) mod diagnosis;
+pub(crate) mod downgrade;
 pub(crate) mod drain;
 pub(crate) mod engine_key;
 pub mod facts;

@@ -13,7 +13,6 @@
 //! about it. `docs/design/restore.md` has the reasons.
 
 pub(crate) mod data;
-pub(crate) mod downgrade;
 pub(crate) mod host;
 pub(crate) mod report;
 

@@ -9,8 +9,8 @@ use crate::api::admin::restore_server::Restore;
 use crate::api::admin::*;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
-use crate::services::model::restore::{self, downgrade};
 use crate::services::model::variables::Syntax;
+use crate::services::model::{downgrade, restore};
 use crate::storage::Tx;
 
 #[tonic::async_trait]

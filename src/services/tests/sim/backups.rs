@@ -31,7 +31,7 @@ use crate::api::admin::{
 use crate::api::time;
 use crate::api::types::ServiceSpec;
 use crate::cli::restore::describe;
-use crate::services::model::restore::downgrade::restore_obstacles;
+use crate::services::model::downgrade::restore_obstacles;
 use crate::services::monitor::diagnose_store;
 
 /// The files that outlive the managers.

@@ -28,7 +28,7 @@ use crate::raft::transport::handshake::FEATURE_LEVEL_RESTORE;
 use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::restore::downgrade;
+use crate::services::model::downgrade;
 use crate::services::model::variables::Syntax;
 use crate::services::rpc::control::ControlService;
 use crate::services::rpc::control::error::{ControlError, ControlResult};

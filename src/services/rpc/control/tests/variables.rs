@@ -7,7 +7,7 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::template::{Context, Expander};
 use crate::api::warnings;
 use crate::raft::transport::admission;
-use crate::services::model::restore::downgrade;
+use crate::services::model::downgrade;
 use crate::services::model::variables;
 
 const PASSWORD: &str = r#"PASSWORD={{secret "db"}}"#;

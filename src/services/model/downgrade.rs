@@ -11,6 +11,7 @@ use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
 use crate::api::types::{Annotations, Cluster, Node, Service};
+use crate::services::model::restore;
 use crate::services::model::variables::Syntax;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -24,11 +25,11 @@ const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-t
 /// a Docker Engine or a release before 0.5 would delete containers or split the overlays.
 pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
-    if super::phase(view)? != RestorePhase::Running {
+    if restore::phase(view)? != RestorePhase::Running {
         found.push("the pause after the restore would end; run `swarmctl cluster resume`".into());
     }
 
-    for restored in super::nodes(view)? {
+    for restored in restore::nodes(view)? {
         let Some(node) = view.get::<Node>(&restored.node_id)? else {
             continue;
         };
