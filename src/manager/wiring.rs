@@ -44,7 +44,6 @@ use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::scan::scanning_loop;
 use crate::services::leader::{LeaderService, background, control_loop};
 use crate::services::members::{Group, local_subnets};
-use crate::services::model::restore::host::OldHosts;
 use crate::services::monitor::{Collector, FactSources, explain_no_leader};
 use crate::services::plugins::Plugins;
 use crate::services::rpc::admin::AdminService;
@@ -61,6 +60,7 @@ use crate::services::rpc::migration::MigrationService;
 use crate::services::rpc::watch::WatchService;
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
+use crate::services::server::old_hosts::OldHosts;
 use crate::services::server::proxy::LeaderLookup;
 use crate::storage::inspect::state_hash::StateHashes;
 

@@ -20,6 +20,7 @@ pub(super) mod handshake_error;
 pub(crate) mod health;
 pub(super) mod limits;
 pub(super) mod metrics;
+pub(crate) mod old_hosts;
 pub mod proxy;
 pub(crate) mod quota;
 pub(crate) mod streaming;

@@ -59,8 +59,8 @@ use crate::identity::auth::actor;
 use crate::runtime::blocking;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::history::record;
-use crate::services::model::restore::host::OldHosts;
 use crate::services::plugins::Plugins;
+use crate::services::server::old_hosts::OldHosts;
 use crate::storage::{By, ProposeError, ReadTx, Source, Store, StoreObject, Tx};
 
 pub use crate::services::members::METADATA_READ;

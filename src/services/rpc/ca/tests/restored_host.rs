@@ -8,8 +8,9 @@ use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::{ReplaceEngineRequest, ReplacedKeys, RestorePhase, RestoredNode};
 use crate::api::pair;
 use crate::identity::tls::connect::Connection;
-use crate::services::model::restore::{self, host::OldHosts};
+use crate::services::model::restore;
 use crate::services::rpc::control::{ControlOptions, ControlService};
+use crate::services::server::old_hosts::OldHosts;
 use crate::services::testutil::group::FakeGroup;
 use crate::storage::{Source as _, Tx};
 
