@@ -157,7 +157,7 @@ impl Switch<'_> {
 
     /// Shows the plan, fails on a blocker, and asks the questions. Returns the port for `swarmd`.
     async fn prepare(&self) -> anyhow::Result<u16> {
-        // On a host that is not paired yet, an unreachable manager is an error at once. A paired host
+        // On an unpaired host, an unreachable manager is an error at once. A paired host
         // may be resuming an interrupted migration, so `observe` retries its transient errors.
         if !self.host.is_paired().await? {
             self.migration.read_state().await?;

@@ -197,7 +197,7 @@ impl Review {
     pub(crate) fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<(), StoreError> {
         let node_id = self.node_id.as_str();
         let (drain, stored) = &self.read;
-        // A client may have changed the drain since it was examined. The next check then starts over.
+        // A client may have changed the drain since it was examined. The next check starts over.
         if tx.get_record::<NodeDrain>(node_id)? != *drain
             || tx.get_record::<DrainStatus>(node_id)? != *stored
         {

@@ -96,8 +96,8 @@ impl RestoreReport {
         let nodes =
             BTreeMap::from_iter(all.iter().filter_map(|replica| place(self, homes, replica)));
 
-        // The remedy is a constraint to one node, so it is offered only for a single replica. Nodes that
-        // run an unknown container are the likeliest, and come first.
+        // The remedy is a constraint to one node, so it is offered only for a single replica. Nodes
+        // that run an unknown container are the likeliest, and come first.
         let mut candidates: Vec<_> = self.nodes.iter().flat_map(|node| &node.state).collect();
         let is_single = task::replicas(service) <= 1;
         candidates.retain(|it| is_single && it.has_reported && !nodes.contains_key(&it.node_id));

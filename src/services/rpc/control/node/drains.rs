@@ -196,8 +196,8 @@ impl Plan {
         exceeded_budget(view, &replicas, now)
     }
 
-    /// Records the `replicas` that no other node can take. Returns a refusal if one of them would fit
-    /// on a node that is down, not connected, or still drained by this command.
+    /// Records the `replicas` that no other node can take. Returns a refusal if one of them would
+    /// fit on a node that is down, not connected, or still drained by this command.
     fn try_moves(
         &mut self,
         view: &ReadTx,
