@@ -19,7 +19,8 @@ pub use managers::{ManagerRemedy, Quoted, Rejoin};
 pub use names::NodeNames;
 pub use tasks::TaskRemedy;
 
-/// A deploy that brought a removed constraint back could be a pin to a node without the data.
+/// The reminder that follows a change of a service, which the next deploy would otherwise undo. A
+/// constraint that comes back could then move the service to a node without its data.
 const IN_STACK_FILE: &str = ", and make the same change in its stack file";
 
 /// Number of down workers up to which they are more likely to be rebooting than to be gone for good.
@@ -59,7 +60,7 @@ pub enum Retry {
     Run,
 }
 
-/// An act of an operator. Services are given by name, and an `id` is that of a node.
+/// An action for the operator. Services are given by name, and an `id` is that of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remedy {
     StartNode {
@@ -249,9 +250,9 @@ pub enum Remedy {
 }
 
 impl Remedy {
-    /// Returns the remedies for a network that is short of addresses, and in which so many down
-    /// workers have one. A node keeps its addresses until it is removed, since it may still be
-    /// running. Workers that an autoscaler has deleted can therefore fill the ingress network.
+    /// Returns the remedies for a network that is short of addresses, of which `down_workers` are
+    /// held by workers that are down. A node keeps its addresses until it is removed, since it may
+    /// still be running. Workers that an autoscaler has deleted can thus fill the ingress network.
     pub(crate) fn for_addresses(down_workers: usize) -> Vec<Remedy> {
         let mut remedies = vec![Remedy::FreeAddresses, Remedy::EnlargeNetwork];
         let prune = Remedy::PruneNodes {
@@ -517,7 +518,10 @@ impl Remedy {
                 node: NodeRef { id, name },
             } => {
                 let update = format!("swarmctl service update --constraint-add 'node.id!={id}'");
-                let commands = Vec::from_iter(services.iter().map(|it| format!("{update} {it}")));
+                let commands: Vec<String> = services
+                    .iter()
+                    .map(|service| format!("{update} {service}"))
+                    .collect();
                 format!(
                     "to make room on node {name}, run `{}`; the constraint can be removed \
                      afterwards",
@@ -525,6 +529,7 @@ impl Remedy {
                 )
             }
         };
+
         // A line break in a constraint must not forge another remedy.
         text.replace(is_unprintable, " ")
     }

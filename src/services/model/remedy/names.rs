@@ -28,6 +28,8 @@ impl NodeNames {
                 *uses.entry(name).or_default() += 1;
             }
         }
+
+        // Commands also accept a prefix of an ID, so a name that begins some node's ID is ambiguous.
         let is_unique = |name: &str| {
             let next_id = ids.range(name..).next();
             let is_id_prefix =
@@ -36,7 +38,7 @@ impl NodeNames {
         };
         let names = nodes
             .iter()
-            .map(|it| (it.id.clone(), node_display_name(it)));
+            .map(|node| (node.id.clone(), node_display_name(node)));
         NodeNames(names.filter(|(_, name)| is_unique(name)).collect())
     }
 
