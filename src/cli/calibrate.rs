@@ -24,6 +24,7 @@ pub struct Calibration {
 pub fn sync_rate(dir: &Path, duration: Duration) -> io::Result<Calibration> {
     let mut file: File = tempfile::tempfile_in(dir)?;
     let page = [0x5a_u8; APPEND_BYTES];
+
     let mut latencies = Vec::new();
     let start = Instant::now();
     while start.elapsed() < duration || latencies.is_empty() {
@@ -32,6 +33,7 @@ pub fn sync_rate(dir: &Path, duration: Duration) -> io::Result<Calibration> {
         file.sync_data()?;
         latencies.push(append_start.elapsed());
     }
+
     let total = start.elapsed();
     let count = latencies.len();
     latencies.sort_unstable();

@@ -57,6 +57,7 @@ impl ListArgs {
         } else if records.is_empty() && self.object.is_some() && self.stack.is_none() {
             eprintln!("No changes of such an object; for a stack, use --stack.");
         }
+
         let records = records.iter().rev();
         let json = records
             .clone()
@@ -79,8 +80,11 @@ pub struct DiffArgs {
 
 impl DiffArgs {
     pub fn request(&self, object: String) -> GetHistoryDiffRequest {
-        let (from, to) = (self.from, self.to);
-        GetHistoryDiffRequest { object, from, to }
+        GetHistoryDiffRequest {
+            object,
+            from: self.from,
+            to: self.to,
+        }
     }
 }
 
@@ -89,6 +93,7 @@ pub fn parse_point(text: &str) -> Result<HistoryPoint, String> {
     if let Ok(index) = text.parse() {
         return Ok(HistoryPoint { index, time: None });
     }
+
     let ago = || time::system_now().checked_sub(humantime::parse_duration(text).ok()?);
     let time = ago().map(time::from_system).or_else(|| text.parse().ok());
     if time.is_none() {
@@ -126,6 +131,7 @@ pub fn render_diff(
         let Some(object) = query::object_of(record) else {
             return Ok((header, String::new()));
         };
+
         let mut spec = object_json(&object)?["spec"].take();
         // A list of lines makes the diff show which of them changed.
         if let AnyObject::Config(config) = &object
@@ -136,11 +142,14 @@ pub fn render_diff(
         redact(&mut spec);
         Ok((header, serde_saphyr::to_string(&spec)?))
     };
-    let ((old_header, old), (new_header, new)) = (render(&states.from)?, render(&states.to)?);
+
+    let (old_header, old) = render(&states.from)?;
+    let (new_header, new) = render(&states.to)?;
     let diff = TextDiff::configure()
         .timeout(std::time::Duration::from_secs(5))
         .diff_lines(&old, &new);
     let hunks = diff.unified_diff().to_string();
+
     let headers = [format!("--- {old_header}"), format!("+++ {new_header}")];
     let lines = headers.iter().map(String::as_str).chain(hunks.lines());
     let text: String = lines.map(|line| sanitize(line) + "\n").collect();

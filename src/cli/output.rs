@@ -57,6 +57,7 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
+
     table
         .lines()
         .map(|line| format!("{}\n", line.trim_end()))
@@ -134,7 +135,7 @@ pub fn message_json<M: Name>(message: &M) -> anyhow::Result<serde_json::Value> {
 }
 
 /// Like [`message_json`], but includes the fields that are 0, false or empty. It is for reports in
-/// which such a value is the news, as when no replica serves.
+/// which such a value matters, as when no replica serves.
 pub fn message_json_with_defaults<M: Name>(message: &M) -> anyhow::Result<serde_json::Value> {
     let options = SerializeOptions::new()
         .stringify_64_bit_integers(false)

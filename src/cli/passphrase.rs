@@ -29,6 +29,7 @@ impl PassphraseArgs {
         if let Some(path) = &self.passphrase_file {
             return Ok(Some(read_passphrase(path)?));
         }
+
         let Some(value) = std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty()) else {
             return Ok(None);
         };
@@ -49,6 +50,7 @@ pub fn unseal(path: &Path, passphrase: Option<&Passphrase>) -> anyhow::Result<Op
     ) {
         return Ok(None);
     }
+
     let backup = Backup::open(path, passphrase)?;
     let copy = tempfile::Builder::new()
         .prefix("swarm-db-")

@@ -47,6 +47,7 @@ impl ByteProgress {
         {
             eprintln!("{line}");
         }
+
         if self.bar.message() != step {
             self.bar.set_message(step.to_owned());
         }
@@ -62,10 +63,16 @@ impl ByteProgress {
         done: u64,
         total: u64,
     ) -> Option<String> {
-        (self.bar.is_hidden() && elapsed >= self.next_line_at.get()).then(|| {
-            self.next_line_at.set(elapsed + LINE_INTERVAL);
-            format!("{step}: {} of {}", HumanBytes(done), HumanBytes(total))
-        })
+        if !self.bar.is_hidden() || elapsed < self.next_line_at.get() {
+            return None;
+        }
+
+        self.next_line_at.set(elapsed + LINE_INTERVAL);
+        Some(format!(
+            "{step}: {} of {}",
+            HumanBytes(done),
+            HumanBytes(total)
+        ))
     }
 
     pub fn finish(&self) {

@@ -25,32 +25,36 @@ pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
     let mut sections = vec![archive_age(report), containers(report, names)];
     if !report.gone.is_empty() {
         let tasks = report.gone.iter();
-        let rows = tasks.map(|it| cells![it.service, it.node, it.count]);
+        let rows = tasks.map(|gone| cells![gone.service, gone.node, gone.count]);
         sections.push(format!(
             "Tasks of the backup that no longer run. Resuming replaces them (in a job, if its \
              restart policy allows):\n{}",
             table(&["SERVICE", "NODE", "TASKS"], rows)
         ));
     }
+
     for start in &report.starts {
         let place = if start.nodes.is_empty() {
             "any node, perhaps with an old or empty volume".to_owned()
         } else {
             format!("the data on node {}", start.nodes.join(", "))
         };
-        let (service, image) = (&start.service, &start.image);
+        let service = &start.service;
+        let image = &start.image;
         let when = if start.is_stopped { " later" } else { "" };
         let text = if start.awaits_volume {
             format!("Service {service} would{when} wait for {place}, and then run {image}.")
         } else {
             format!("Service {service} would{when} run {image} on {place}.")
         };
+
         let mut text = sanitize(&text);
         for remedy in &start.remedies {
             text += &format!("\n  {}", sanitize(remedy));
         }
         sections.push(text);
     }
+
     sections.push(awaited_volumes(report));
     sections.push(absent_managers(report));
     sections.push(silent_nodes(report));
@@ -62,8 +66,12 @@ pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
         ));
     }
     sections.push(old_host(report));
+
     sections.retain(|text| !text.is_empty());
-    String::from_iter(sections.iter().flat_map(|text| [text.trim_end(), "\n\n"]))
+    sections
+        .iter()
+        .flat_map(|text| [text.trim_end(), "\n\n"])
+        .collect()
 }
 
 /// Says what must hold for the host that made the backup, if another has taken its place.
@@ -88,6 +96,7 @@ fn old_host(report: &RestoreReport) -> String {
             );
         }
     }
+
     if let Some(addr) = &report.old_host_addr {
         text += &format!(
             "WARNING: the old host still runs at {}. If you resume, its services run twice.\n",
@@ -110,11 +119,11 @@ fn archive_age(report: &RestoreReport) -> String {
     )
 }
 
-/// Lists the volumes that the restored host has yet to show, each with its two remedies.
+/// Lists the volumes whose data is missing on the restored host, each with its two remedies.
 pub fn awaited_volumes(report: &RestoreReport) -> String {
     let mut lines = Vec::new();
     let volumes = report.awaited_volumes.iter();
-    let (unused, used): (Vec<_>, Vec<_>) = volumes.partition(|it| it.service.is_empty());
+    let (unused, used): (Vec<_>, Vec<_>) = volumes.partition(|volume| volume.service.is_empty());
     for volume in used.iter().take(VOLUMES_MAX) {
         lines.push(format!(
             "Volume {} of service {} {} on node {}. No task that mounts it starts:",
@@ -130,8 +139,13 @@ pub fn awaited_volumes(report: &RestoreReport) -> String {
             "{more} more volumes are awaited; `--format json` lists them."
         ));
     }
+
     if !unused.is_empty() {
-        let names = Vec::from_iter(unused.iter().take(VOLUMES_MAX).map(|it| it.name.as_str()));
+        let names: Vec<&str> = unused
+            .iter()
+            .take(VOLUMES_MAX)
+            .map(|volume| volume.name.as_str())
+            .collect();
         lines.push(format!(
             "A later deploy would also wait for these volumes, which no service mounts: \
              {}.",
@@ -141,13 +155,14 @@ pub fn awaited_volumes(report: &RestoreReport) -> String {
     lines.iter().map(|line| sanitize(line) + "\n").collect()
 }
 
-/// Lists the placeholders, those that run first.
+/// Lists the containers that the backup lacks, with the running ones first.
 pub fn containers(report: &RestoreReport, names: &ContainerNames) -> String {
-    let (mut rows, mut notes) = (Vec::new(), String::new());
+    let mut rows = Vec::new();
+    let mut notes = String::new();
     for node in &report.nodes {
         let Some(state) = &node.state else { continue };
         let name = &node.name;
-        let mut placeholders = Vec::from_iter(&state.placeholders);
+        let mut placeholders: Vec<_> = state.placeholders.iter().collect();
         placeholders.sort_by_key(|(_, placeholder)| placeholder.has_ended);
         for (task_id, placeholder) in placeholders.iter().take(CONTAINERS_PER_NODE_MAX) {
             let id = &placeholder.container_id;
@@ -160,6 +175,7 @@ pub fn containers(report: &RestoreReport, names: &ContainerNames) -> String {
             };
             rows.push(cells![name, task_id, state, short_id, service, image]);
         }
+
         if let more @ 1.. = placeholders.len().saturating_sub(CONTAINERS_PER_NODE_MAX) {
             notes += &format!("Node {name} has {more} more.\n");
         }
@@ -169,6 +185,7 @@ pub fn containers(report: &RestoreReport, names: &ContainerNames) -> String {
             );
         }
     }
+
     if rows.is_empty() {
         return String::new();
     }
@@ -186,12 +203,13 @@ fn absent_managers(report: &RestoreReport) -> String {
         is_systemd_unit: true,
         addr: Some(report.leader_addr.clone()),
     };
+
     let mut text = String::new();
     for node in &report.nodes {
         if node
             .state
             .as_ref()
-            .is_some_and(|it| it.awaits_its_manager())
+            .is_some_and(|state| state.awaits_its_manager())
         {
             text += &format!(
                 "Node {} runs, but with autolock it can report only through its own manager. \
@@ -211,14 +229,16 @@ pub fn silent_nodes(report: &RestoreReport) -> String {
         if node
             .state
             .as_ref()
-            .is_some_and(|it| !it.has_reported && !it.was_turned_away)
+            .is_some_and(|state| !state.has_reported && !state.was_turned_away)
         {
-            let (name, reference) = (&node.name, &node.reference);
+            let name = &node.name;
+            let reference = &node.reference;
             lines += &format!(
                 "  {name}: if it is lost for good, run `swarmctl node rm --force {reference}`\n"
             );
         }
     }
+
     if lines.is_empty() {
         return lines;
     }

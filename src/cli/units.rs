@@ -12,6 +12,7 @@ pub fn parse_bytes(text: &str) -> Result<i64, String> {
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(lower.len());
     let (number, suffix) = lower.split_at(digits_end);
+
     let unit_bits = match suffix.trim().trim_end_matches('b').trim_end_matches('i') {
         "" => 0,
         "k" => 10,
@@ -24,6 +25,7 @@ pub fn parse_bytes(text: &str) -> Result<i64, String> {
             ));
         }
     };
+
     let number: f64 = number
         .parse()
         .map_err(|_| format!("invalid size {text:?}: expected a value such as 64m or 1.5g"))?;
@@ -43,6 +45,7 @@ pub fn parse_cpus(text: &str) -> Result<i64, String> {
     if fraction.len() > 9 || !is_digits(whole) || !is_digits(fraction) || matches!(text, "" | ".") {
         return Err(invalid());
     }
+
     // The digits of the whole part, followed by exactly nine decimals, are the number of nano-CPUs.
     format!("{whole}{fraction:0<9}")
         .parse()
@@ -66,6 +69,7 @@ pub fn age(timestamp: Option<&prost_types::Timestamp>, now: &prost_types::Timest
     let Some(timestamp) = timestamp else {
         return String::new();
     };
+
     let seconds = now.seconds.saturating_sub(timestamp.seconds).max(0);
     let (count, unit) = match seconds {
         0..60 => (seconds, "second"),

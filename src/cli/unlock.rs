@@ -90,6 +90,8 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
         .with_context(|| format!("cannot run {flag}"))?;
     let process_group = Pid::from_child(&child);
     let output = child.stdout.take().context("no output to read")?;
+
+    // Reading and waiting have no timeout of their own, so they run on another thread.
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let mut text = Zeroizing::new(Vec::new());
@@ -101,6 +103,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
         let _ = rustix::process::kill_process_group(process_group, Signal::KILL);
         bail!("{flag} timed out after {} s", timeout.as_secs());
     };
+
     let status = status?;
     anyhow::ensure!(status.success(), "{flag} failed: {status}");
     let text = text.with_context(|| format!("cannot read the output of {flag}"))?;

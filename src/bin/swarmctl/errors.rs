@@ -29,9 +29,12 @@ pub fn error_line(error: &anyhow::Error) -> String {
             error.root_cause()
         );
     }
+
     let message = status.message().replace(['\n', '\r'], " ");
+    if message.is_empty() {
+        return format!("the manager returned {}", status.code());
+    }
     match conflicting_versions(status) {
-        _ if message.is_empty() => format!("the manager returned {}", status.code()),
         Some((sent, stored)) => {
             format!("{message} (sent version {sent}, current version {stored}; retry)")
         }
@@ -53,6 +56,7 @@ pub async fn retry_conflicts<T>(
     /// Each conflict means that another write succeeded, so this many concurrent updates of one
     /// object can all complete.
     const RETRIES_MAX: u64 = 100;
+
     for conflicts in 1..=RETRIES_MAX {
         match attempt().await {
             Err(error)
@@ -62,6 +66,7 @@ pub async fn retry_conflicts<T>(
                     .is_some() => {}
             result => return result,
         }
+
         let millis = rand::random_range(0..10 * conflicts);
         sleep(Duration::from_millis(millis)).await;
     }

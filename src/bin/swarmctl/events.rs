@@ -59,19 +59,22 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
 
 /// Converts the filters to one watch entry per object type. Each action is one bit of a mask.
 fn watch_entries(filters: Vec<Filter>) -> Vec<WatchEntry> {
-    let (mut types, mut action_mask) = (Vec::new(), 0);
+    let mut types = Vec::new();
+    let mut action_mask = 0;
     for filter in filters {
         match filter {
             Filter::Type(kind) => types.push(kind),
             Filter::Action(bit) => action_mask |= bit as i32,
         }
     }
+
     if types.is_empty() {
         types.extend(TYPES);
     }
     if action_mask == 0 {
         action_mask = ACTIONS.iter().map(|(_, bit)| *bit as i32).sum();
     }
+
     let entry = |kind: &str| WatchEntry {
         kind: kind.to_owned(),
         action: action_mask,
@@ -88,6 +91,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
     };
     let mut client = WatchClient::new(context.channel.clone());
     let mut messages = client.watch(request).await?.into_inner();
+
     while let Some(message) = messages.message().await? {
         let version = message.version.unwrap_or_default().index;
         let changes = message.events.into_iter();
@@ -123,6 +127,7 @@ impl Event {
         let (action, kind) = ACTIONS
             .into_iter()
             .find(|(_, kind)| *kind == change.action())?;
+
         let mut event = match &change.object?.object? {
             Object::Cluster(cluster) => Event::of(cluster, None),
             Object::Config(config) => Event::of(config, None),
@@ -140,6 +145,7 @@ impl Event {
             }
             Object::Extension(_) | Object::Resource(_) | Object::Volume(_) => return None,
         };
+
         if kind == WatchActionKind::WatchActionRemove {
             event.time = time::rfc3339_secs(time::now().seconds);
         }
@@ -168,7 +174,8 @@ impl fmt::Display for Event {
         let Event {
             time, action, id, ..
         } = self;
-        let (kind, name) = (self.r#type, self.name.escape_debug());
+        let kind = self.r#type;
+        let name = self.name.escape_debug();
         write!(f, "{time} {kind} {action} {id} (name={name}")?;
         if let Some(state) = self.state {
             write!(f, ", state={state}")?;

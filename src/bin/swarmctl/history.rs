@@ -81,6 +81,7 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
     let format = context.format;
     let mut client =
         Client::new(context.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+
     let (text, json) = match args.command {
         None => {
             let response = client.list_history(args.list.request()).await?;
@@ -104,6 +105,7 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
             (text, serde_json::json!({ "erasedRecords": count }))
         }
     };
+
     match format {
         Format::Table => output::print_text(&text),
         Format::Json => output::print_json(&json),
@@ -129,11 +131,14 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
         let context = || format!("cannot restore from {}", path.display());
         request.from_backup = Some(selection.with_context(context)?);
     }
+
+    // Always begin with a dry run, whose steps are printed before anything changes.
     let plan = client.restore_history(request.clone()).await?.into_inner();
     let rows = plan.steps.iter();
     let rows = rows.map(|step| cells![step.action, step.kind, step.name, step.note]);
     let text = output::table(&["ACTION", "KIND", "NAME", "NOTE"], rows);
     output::print_text_or_message(format, &text, &plan)?;
+
     let is_unchanged = plan.steps.iter().all(|step| step.action == "keep");
     let mut obstacles = plan.obstacles;
     if obstacles.is_empty() && !args.dry_run {
@@ -142,6 +147,7 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
         let response = response.inspect_err(|_| eprintln!("Repeat the command to continue."))?;
         obstacles = response.into_inner().obstacles;
     }
+
     for obstacle in &obstacles {
         eprintln!("In the way: {}", sanitize(obstacle));
     }

@@ -177,6 +177,7 @@ fn parse() -> Result<Cli, clap::Error> {
         .try_get_matches_from_mut(std::env::args_os())
         .map_err(suggest_flag)?;
     let cli = Cli::from_arg_matches(&matches)?;
+
     let takes_template = matches.subcommand().is_some_and(|(object, matches)| {
         ["service", "task", "node", "network", "secret", "config"].contains(&object)
             && matches!(matches.subcommand_name(), Some("ls" | "ps" | "inspect"))
@@ -199,6 +200,7 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
     else {
         return error;
     };
+
     let flag = flag.to_string();
     let long_name = match flag.as_str() {
         "-e" => "env",
@@ -207,6 +209,8 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
         "-v" | "--volume" | "--tmpfs" => "mount",
         other => other.trim_start_matches('-'),
     };
+
+    // Look for a matching flag in the subcommand that was given.
     let root = Cli::command();
     let command = std::env::args_os().fold(&root, |command, word| {
         command.find_subcommand(word).unwrap_or(command)
@@ -220,6 +224,7 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
     } else {
         return error;
     };
+
     error.remove(ContextKind::Usage);
     error.insert(
         ContextKind::Suggested,
@@ -234,6 +239,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     } else {
         Format::Table
     };
+
     // These commands do not need a `swarmd` manager.
     match &cli.command {
         Command::ManPages { dir } => return Ok(clap_mangen::generate_to(Cli::command(), dir)?),
@@ -253,6 +259,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Migrate(args) => return migrate::run(&cli.socket, format, args).await,
         _ => {}
     }
+
     let template = Some(cli.format).filter(|text| text.contains("{{"));
     let context = &mut Context::connect(cli.socket, format, template, cli.no_resolve).await?;
     match cli.command {

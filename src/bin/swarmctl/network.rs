@@ -113,6 +113,7 @@ impl CreateArgs {
             let index = self.subnet.iter().position(|net| net.contains(&address));
             index.with_context(|| format!("no --subnet contains {address}"))
         };
+
         for range in &self.ip_range {
             let config = &mut configs[index_of(range.addr())?];
             ensure!(
@@ -122,6 +123,7 @@ impl CreateArgs {
             );
             config.range = range.to_string();
         }
+
         for gateway in &self.gateway {
             let config = &mut configs[index_of(*gateway)?];
             ensure!(
@@ -131,6 +133,7 @@ impl CreateArgs {
             );
             config.gateway = gateway.to_string();
         }
+
         for (name, text) in key_value::parse_all(&self.aux_address)? {
             let address = text
                 .parse()
@@ -204,6 +207,7 @@ impl NetworkRow {
             ipv4.map(count).reduce(u64::saturating_add)
         };
         let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
+
         NetworkRow {
             id: network.id.clone(),
             name: network::name(network).to_owned(),
@@ -242,11 +246,15 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             for reference in &args.references {
                 let mut network = resolve::network(context, reference).await?;
                 let status = network::status(&network).unwrap_or_default();
+
                 // `extra` holds the encoded status, which is printed in decoded form below.
                 network.extra = None;
                 let subnets = status.subnets.iter().map(|status| {
-                    let (subnet, used, free) = (&status.subnet, status.in_use, status.available);
-                    serde_json::json!({ "subnet": subnet, "used": used, "free": free })
+                    serde_json::json!({
+                        "subnet": status.subnet,
+                        "used": status.in_use,
+                        "free": status.available,
+                    })
                 });
                 let resource = NetworkResource(network.clone(), ApiVersion::MAX);
                 let mut json = args.document(&network, &resource)?;

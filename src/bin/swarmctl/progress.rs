@@ -37,6 +37,7 @@ impl Progress {
             bar.set_message(detail.to_owned());
             return;
         }
+
         let line = match detail {
             "" => format!("{done}/{total} {}", self.label),
             _ => format!("{done}/{total} {} ({detail})", self.label),

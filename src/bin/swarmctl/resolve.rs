@@ -59,11 +59,13 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
             .service
             .ok_or_else(|| not_found("service", reference));
     }
+
     let request = ListServicesRequest::matching(vec![reference.to_owned()], Vec::new());
     let matches = context.list(request).await?;
     if !matches.is_empty() {
         return single_match("service", reference, matches);
     }
+
     let (matches, others): (Vec<_>, Vec<_>) = services(context)
         .await?
         .into_iter()
@@ -71,6 +73,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
     if !matches.is_empty() {
         return single_match("service", reference, matches);
     }
+
     let candidates = others.iter().map(|service| {
         let name = service_name(service).to_owned();
         ([name.to_lowercase(), service.id.clone()], name)
@@ -85,6 +88,7 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
         let status = context.status().await?;
         return Box::pin(node(context, &status.node_id)).await;
     }
+
     let request = GetNodeRequest {
         node_id: reference.to_string(),
     };
@@ -149,6 +153,7 @@ fn not_found_with_suggestions(
     });
     let mut similar: Vec<_> = similar.collect();
     similar.sort();
+
     let similar = similar.into_iter().take(SUGGESTIONS_MAX);
     let similar: Vec<String> = similar.map(|(_, label)| label).collect();
     match similar.join(" or ").as_str() {
@@ -243,6 +248,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
     if let Some(response) = if_found(context.control.get_task(request).await)? {
         return response.task.ok_or_else(|| not_found("task", reference));
     }
+
     if let Some((name, slot)) = reference.rsplit_once('.')
         && let Ok(slot) = slot.parse::<u64>()
     {
@@ -256,6 +262,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
         let newest = tasks.into_iter().max_by_key(created);
         return newest.ok_or_else(|| not_found("task", reference));
     }
+
     if reference.len() < ID_PREFIX_LEN_MIN {
         return Err(not_found("task", reference));
     }
@@ -301,7 +308,7 @@ pub async fn tasks_where(
         filters: Some(filters),
     };
     let pages = context.pages(tonic::Request::new(request)).await?;
-    let pages = pages.map_ok(|page| Vec::from_iter(page.into_iter().filter(&mut keep)));
+    let pages = pages.map_ok(|page| page.into_iter().filter(&mut keep).collect::<Vec<_>>());
     Ok(pages.try_concat().await?)
 }
 
@@ -315,6 +322,7 @@ async fn by_id_or_name<R: ListRequest<Object: StoreObject>>(
     if let Some(index) = by_id.iter().position(|object| object.id() == reference) {
         return Ok(by_id.remove(index));
     }
+
     if reference.len() < ID_PREFIX_LEN_MIN {
         by_id.clear();
     }
@@ -348,6 +356,7 @@ impl Names {
         if context.no_resolve {
             return Ok(Names::default());
         }
+
         let nodes = nodes(context).await?;
         let services = services(context).await?;
         let down = nodes.iter().filter(|node| is_down(node));

@@ -53,6 +53,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
         !services.is_empty(),
         "stack {name} not found; see `docker stack ls`"
     );
+
     match &command {
         Command::Stop(_) => stop(context, args, &services).await,
         Command::Start(_) => start(context, args, &services).await,
@@ -63,14 +64,18 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
 /// group, but fails the command: the operator may be about to copy files that the task still
 /// writes.
 async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Result<()> {
-    let (name, started) = (&args.stack, Instant::now());
+    let name = &args.stack;
+    let started = Instant::now();
     let mut display = Progress::new("services stopped");
-    let (mut done, total) = (0, services.len() as u64);
+    let mut done = 0;
+    let total = services.len() as u64;
     let mut unreported = Vec::new();
+
     for group in stop_order(services) {
         for service in &group {
             set_stopped(context, &service.id, true).await?;
         }
+
         for service in group {
             loop {
                 let (progress, current) = wait::load(context, &service.id).await?;
@@ -99,6 +104,7 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
     }
     display.show(done, total, "");
     display.finish();
+
     crate::cluster::restore::ensure_running(context).await?;
     ensure!(
         unreported.is_empty(),
@@ -111,11 +117,14 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
 
 /// Starts all services at once, since the leader orders their tasks. Jobs are not awaited.
 async fn start(context: &mut Context, args: &Args, services: &[Service]) -> Result<()> {
-    let (name, started) = (&args.stack, Instant::now());
+    let name = &args.stack;
+    let started = Instant::now();
+
     let mut requested = Vec::new();
     for service in stop_order(services).into_iter().rev().flatten() {
         requested.push(set_stopped(context, &service.id, false).await?);
     }
+
     for service in requested.iter().filter(|service| !is_job(service)) {
         let service_name = resolve::service_name(service);
         eprintln!("Starting {service_name}");
@@ -141,6 +150,7 @@ async fn set_stopped(context: &mut Context, id: &str, stopped: bool) -> Result<S
         if stack::is_stopped(service.spec()) == stopped {
             return Ok(service);
         }
+
         stack::set_stopped(service.spec.get_or_insert_default(), stopped);
         let request = UpdateServiceRequest {
             service_version: service.meta().version,

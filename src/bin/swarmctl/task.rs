@@ -176,11 +176,13 @@ async fn prune(
     if let Some(node) = &mut node {
         *node = resolve::node(context, node).await?.id;
     }
+
     // The list is not filtered by node, because a replacement can be on any node.
     let mut filters = list_tasks_request::Filters::default();
     if let Some(service) = service {
         filters.service_ids = vec![resolve::service(context, &service).await?.id];
     }
+
     let slot_of = |task: &Task| {
         let global_node = (task.slot == 0).then(|| task.node_id.clone());
         (task.service_id.clone(), task.slot, global_node)
@@ -192,6 +194,7 @@ async fn prune(
         is_prunable(task) && node.as_ref().is_none_or(|node| *node == task.node_id)
     })
     .await?;
+
     for task in stopped_tasks {
         if slot_order_key(&task) < newest_by_slot[&slot_of(&task)] {
             let request = RemoveTaskRequest {
@@ -230,6 +233,7 @@ pub async fn list(
             );
         }
     }
+
     let names = Names::load(context).await?;
     let request = ListTasksRequest {
         filters: Some(filters),
@@ -241,6 +245,7 @@ pub async fn list(
             sorted.push((row(&names, task, &args), Reverse(slot_order_key(task))));
         }
     }
+
     sorted.sort_by(|(a, order_a), (b, order_b)| {
         (&a.service, a.slot, &a.name, order_a).cmp(&(&b.service, b.slot, &b.name, order_b))
     });

@@ -48,8 +48,10 @@ impl ListArgs {
 
     /// Returns an image reference as tables show it.
     pub fn short_image(&self, image: &str) -> String {
-        let parts = image.split_once('@').filter(|_| !self.no_trunc);
-        parts.map_or(image, |(name, _digest)| name).to_owned()
+        match image.split_once('@') {
+            Some((name, _digest)) if !self.no_trunc => name.to_owned(),
+            _ => image.to_owned(),
+        }
     }
 
     /// Prints the rows that pass the filters.
@@ -63,6 +65,7 @@ impl ListArgs {
                 keys.join(", ")
             );
         }
+
         for (key, field) in supported {
             let filters = self.filter.iter().filter(|(name, _)| name == key);
             let values: Vec<_> = filters.map(|(_, value)| value.as_str()).collect();
@@ -70,6 +73,7 @@ impl ListArgs {
                 values.is_empty() || matches_filter(key, &json!(row)[field], &values)
             });
         }
+
         if self.quiet {
             let ids: String = rows.iter().flat_map(|row| [row.id(), "\n"]).collect();
             print_text(&ids)
@@ -100,12 +104,14 @@ fn matches_filter(key: &str, field: &Value, values: &[&str]) -> bool {
 fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String> {
     let template = template.replace(r"\t", "\t").replace(r"\n", "\n");
     let table_template = template.strip_prefix("table ");
+
     // The field names of Docker's templates: the column `DESIRED STATE` is `.DesiredState`.
     let names = R::COLUMNS.iter().map(|title| match *title {
         "ID" | "NETWORK ID" => "ID".to_owned(),
         "CREATED" | "UPDATED" => capitalize(title) + "At",
         _ => title.split(' ').map(capitalize).collect(),
     });
+
     let mut text = String::new();
     for row in rows {
         let mut fields = names.clone().zip(row.cells()).collect();
@@ -118,6 +124,7 @@ fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String>
         );
         text += &(line + "\n");
     }
+
     let Some(table_template) = table_template else {
         return Ok(text);
     };

@@ -78,6 +78,7 @@ async fn records(context: &mut Context) -> anyhow::Result<ListLocalVolumesRespon
 async fn list(context: &mut Context) -> anyhow::Result<()> {
     let names = Names::load(context).await?;
     let response = records(context).await?;
+
     let rows = response.volumes.iter().flat_map(|volume| {
         volume.copies.iter().map(|copy| {
             let data = if copy.left_behind {
@@ -96,6 +97,7 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
             ]
         })
     });
+
     let mut tables = Vec::new();
     if !response.volumes.is_empty() || response.cluster_volumes.is_empty() {
         tables.push(table(&["NAME", "SERVICE", "SLOT", "NODE", "DATA"], rows));
@@ -120,11 +122,17 @@ fn cluster_rows(names: &Names, volume: &ClusterVolumeSummary) -> Vec<Vec<String>
             error
         ]
     };
+
     if volume.attachments.is_empty() {
         return vec![row("-", &volume.state, &volume.error)];
     }
     let attachments = volume.attachments.iter();
-    Vec::from_iter(attachments.map(|it| row(&names.node(&it.node_id), &it.state, &it.error)))
+    attachments
+        .map(|attachment| {
+            let node = names.node(&attachment.node_id);
+            row(&node, &attachment.state, &attachment.error)
+        })
+        .collect()
 }
 
 async fn release(
@@ -138,24 +146,33 @@ async fn release(
         Some(reference) => find_holder(&names, &listed, &reference)?,
         None => String::new(),
     };
+
+    // Check all names first, so that a typo releases nothing.
     let before = listed.volumes;
     let is_recorded = |name: &String| {
         before.iter().any(|volume| volume.name == *name)
-            || listed.cluster_volumes.iter().any(|it| it.name == *name)
+            || listed
+                .cluster_volumes
+                .iter()
+                .any(|volume| volume.name == *name)
     };
     if let Some(name) = volumes.iter().find(|name| !is_recorded(name)) {
         bail!("record of volume {name} not found; see `swarmctl volume ls`");
     }
+
     for name in volumes {
         let request = ReleaseVolumeRequest {
             name: name.clone(),
             node_id: node_id.clone(),
         };
         let response = context.nodes.release_volume(request).await?.into_inner();
+
         for volume in &response.released {
             for copy in &volume.copies {
                 let effect = effect_of_release(&names, &before, volume, copy);
-                let (node, service, slot) = (node_name(&names, copy), &copy.service, volume.slot);
+                let node = node_name(&names, copy);
+                let service = &copy.service;
+                let slot = volume.slot;
                 eprintln!(
                     "Gave up the data of volume {name} on node {node}: {service}.{slot} {effect}."
                 );
@@ -182,10 +199,15 @@ fn find_holder(
     reference: &str,
 ) -> anyhow::Result<String> {
     let mut ids = local_holders(names, &listed.volumes, reference);
-    let attachments = listed.cluster_volumes.iter().flat_map(|it| &it.attachments);
+    let attachments = listed
+        .cluster_volumes
+        .iter()
+        .flat_map(|volume| &volume.attachments);
     let attached = attachments.map(|attachment| attachment.node_id.clone());
     ids.extend(attached.filter(|id| id == reference || names.node(id) == reference));
-    match Vec::from_iter(ids).as_slice() {
+
+    let ids: Vec<String> = ids.into_iter().collect();
+    match ids.as_slice() {
         [id] => Ok(id.clone()),
         [] => bail!("no volume is recorded on node {reference}; see `swarmctl volume ls`"),
         ids => bail!(
@@ -206,6 +228,7 @@ fn effect_of_release(
     if copy.left_behind {
         return "will not return to it".to_owned();
     }
+
     let older = before
         .iter()
         .filter(|volume| volume.name == released.name && volume.slot == released.slot)
@@ -228,10 +251,11 @@ pub async fn homes_on(
         .list_local_volumes(ListLocalVolumesRequest {})
         .await
     {
-        // An Engine leads, which keeps no homes.
+        // The leader is a Docker Engine, which does not record where volumes are.
         Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(BTreeMap::new()),
         response => response?.into_inner(),
     };
+
     let mut homes: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for volume in response.volumes {
         for copy in volume.copies {

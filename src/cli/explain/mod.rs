@@ -21,6 +21,7 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
         "" => "none yet".to_owned(),
         id => format!("{} ({id})", explanation.node_name),
     };
+
     let title = format!("{} ({})", explanation.name, explanation.task_id);
     let mut text = labeled_lines(&[
         ("Task", title),
@@ -57,6 +58,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         lines.push(("Missing", missing));
     }
     lines.push(("Reason", response.summary.clone()));
+
     let mut text = labeled_lines(&lines);
     for waiting in &response.waiting {
         let Some(example) = &waiting.example else {
@@ -89,6 +91,7 @@ fn rejection_table(rejections: &[RejectionReport]) -> String {
     if rejections.is_empty() {
         return String::new();
     }
+
     let cells = |rejection: &RejectionReport| {
         let examples = rejection.examples.iter();
         let mut names: Vec<String> = examples.map(rejected_node).collect();
@@ -98,6 +101,7 @@ fn rejection_table(rejections: &[RejectionReport]) -> String {
         }
         cells![rejection.nodes, rejection.text, names.join(", ")]
     };
+
     let columns = ["NODES", "REASON", "EXAMPLES"];
     let table = output::table(&columns, rejections.iter().map(cells));
     format!("\n{table}")

@@ -103,8 +103,9 @@ pub async fn create(
         directory,
         passphrase: passphrase.map_or_else(Vec::new, |p| p.as_bytes().to_vec()),
     };
+
     let status = admin.status(StatusRequest {}).await?.into_inner();
-    // A lost leader stays in the status until the election timeout.
+    // A lost leader stays in the status until the election timeout, so check the quorum too.
     let mut members = status.members.iter();
     let has_leader = members.any(|member| member.leader && member.reachable)
         && QuorumStatus::from(&status).has_quorum();
@@ -117,6 +118,7 @@ pub async fn create(
             time::rfc3339_secs(since)
         );
     }
+
     let mut stream = admin.create_backup(request).await?.into_inner();
     let progress = ByteProgress::start();
     let info = loop {
@@ -129,6 +131,7 @@ pub async fn create(
         }
     };
     progress.finish();
+
     let text = format!("{}\n", info.path);
     print_text_or_message(format, &text, &info)?;
     if info.locked {
@@ -178,6 +181,7 @@ fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {
     if !dir.is_dir() {
         bail!("there is no directory {}", dir.display());
     }
+
     let backups: Vec<BackupInfo> = backup::list(&dir)?.iter().map(to_backup_info).collect();
     let response = ListBackupsResponse {
         directory: dir.display().to_string(),
@@ -191,7 +195,9 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     let backup = Backup::open(path, passphrase.read()?.as_ref())?;
     ByteProgress::track(|observer| backup.verify(observer))?;
     warn_if_ca_passphrase_missing(&backup.manifest);
-    let (header, manifest) = (&backup.header, &backup.manifest);
+
+    let header = &backup.header;
+    let manifest = &backup.manifest;
     let objects: u64 = manifest.objects.values().sum();
     print_text(&format!(
         "verified: index {}, {objects} objects, {} files, {} bytes\n",
@@ -207,6 +213,7 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
         0 => "none yet".to_owned(),
         at => format!("last {}", ago(at)),
     };
+
     let next = match (schedule.interval_seconds, schedule.running) {
         (_, true) => ", one is being written".to_owned(),
         (0, false) => ", on demand only".to_owned(),
@@ -223,6 +230,7 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
             }
         }
     };
+
     let location = match schedule.directory.as_str() {
         "" => String::new(),
         directory => format!(" in {directory}"),

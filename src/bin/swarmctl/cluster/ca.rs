@@ -139,6 +139,7 @@ async fn update(
         if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
             return Ok(());
         }
+
         let update = UpdateClusterRequest {
             cluster_id: cluster.id.clone(),
             cluster_version: cluster.meta().version,
@@ -169,6 +170,7 @@ fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<Exte
                 _ => external.url = part.to_owned(),
             }
         }
+
         if !external.url.starts_with("https://") {
             bail!("--external-ca {text}: the URL must begin with https://");
         }
@@ -184,6 +186,7 @@ fn read(file: &PathBuf) -> anyhow::Result<Vec<u8>> {
 async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
     let certificate = args.ca_cert.as_ref().map(read).transpose()?;
     let key = args.ca_key.as_ref().map(read).transpose()?;
+
     let edit = |config: &mut CaConfig, root: &RootCa| {
         config.node_cert_expiry = args.cert_expiry.or(config.node_cert_expiry);
         // Pin existing external CAs to the current root, so that they are not used for the new one.
@@ -192,6 +195,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
                 existing.ca_cert.clone_from(&root.ca_cert);
             }
         }
+
         match &certificate {
             Some(certificate) => {
                 let added = parse_external_cas(&args.external_ca, certificate)?;
@@ -204,6 +208,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
         Ok(())
     };
     update(context, args.force.then_some(METADATA_FORCE), edit).await?;
+
     if args.detach {
         return print_text("Root CA rotation started; see `swarmctl ca show` for progress.\n");
     }
@@ -224,6 +229,7 @@ async fn load_rotation(context: &mut Context) -> anyhow::Result<(Cluster, Option
     if cluster.root_ca().root_rotation.is_none() {
         return Ok((cluster, None));
     }
+
     // Each half of a pair has its own certificate.
     let nodes = context.list(ListNodesRequest::default()).await?;
     let rotation = Rotation::of(&cluster, &nodes);
@@ -241,12 +247,15 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
             let root = cluster.root_ca.unwrap_or_default();
             return print_text(&format!("The root CA is {}\n", root.ca_cert_hash));
         };
+
         let first_pending = rotation.pending.first();
         let first_pending = first_pending.map_or(String::new(), |node| {
             format!("node {} {}", node.hostname, node.reason)
         });
-        let (done, total) = (rotation.rotated() as u64, rotation.nodes as u64);
+        let done = rotation.rotated() as u64;
+        let total = rotation.nodes as u64;
         progress.show(done, total, &first_pending);
+
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             bail!(
                 "{done} of {total} nodes rotated; the rotation continues, see `swarmctl ca \
@@ -259,11 +268,13 @@ async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> 
 
 async fn show(context: &mut Context) -> anyhow::Result<()> {
     let (cluster, rotation) = load_rotation(context).await?;
-    let (root, config) = (cluster.root_ca(), cluster.spec().ca_config());
+    let root = cluster.root_ca();
+    let config = cluster.spec().ca_config();
     let (name, expires) = name_and_expiry(&root.ca_cert);
     let validity = format_duration(config.node_cert_expiry.as_ref());
     // The certificate of the root that a rotation in progress will switch to.
     let next_cert = &root.root_rotation().ca_cert;
+
     if context.format == Format::Json {
         let urls: Vec<_> = config.external_cas.iter().map(|ca| &ca.url).collect();
         return print_json(&json!({
@@ -272,12 +283,14 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
             "rotation": rotation.map(|rotation| rotation_json(&rotation, next_cert)),
         }));
     }
+
     let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
     text += &format!("Name:         {name}\nExpires:      {expires}\nCert expiry:  {validity}\n");
     let nodes = resolve::nodes(context).await?;
     if let Some(expiry) = crate::node::earliest_expiry_text(nodes.iter()) {
         text += &format!("Next expiry:  {expiry}\n");
     }
+
     for external in &config.external_cas {
         let root_digest = match external.ca_cert.as_slice() {
             [] => root.ca_cert_hash.clone(),
@@ -285,9 +298,12 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
         };
         text += &format!("External CA:  {} for {root_digest}\n", external.url);
     }
+
     if let Some(rotation) = rotation {
-        let (digest, (name, expires)) = (digest(next_cert), name_and_expiry(next_cert));
-        let (done, total) = (rotation.rotated(), rotation.nodes);
+        let digest = digest(next_cert);
+        let (name, expires) = name_and_expiry(next_cert);
+        let done = rotation.rotated();
+        let total = rotation.nodes;
         text += &format!("Next root CA: {digest} ({name}, expires {expires})\n");
         text += &format!("Rotation:     {done} of {total} nodes rotated\n\n");
         let rows = rotation.pending.into_iter();

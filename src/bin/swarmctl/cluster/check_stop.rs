@@ -25,6 +25,7 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
         !status.locked,
         "{UNKNOWN}: it is locked; run `swarmctl unlock`"
     );
+
     let mut voters = status.members.iter().filter(|member| !member.learner);
     let is_voter = voters.clone().any(|voter| voter.raft_id == status.raft_id);
     let stay_up = voters
@@ -33,6 +34,7 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
     if !is_voter || status.fenced || QuorumStatus::of(stay_up).has_quorum() {
         return Ok(());
     }
+
     let quorum = QuorumStatus::from(status);
     let preparation = if quorum.voters == 1 {
         "add another manager, then "

@@ -204,6 +204,7 @@ fn data_key_text(status: &StatusResponse) -> Option<String> {
         0 => String::new(),
         count => format!(", {count} corrupt: {}", rotation.corrupt_objects.join("; ")),
     };
+
     match rotation.phase.as_str() {
         "idle" => None,
         "done" => Some(format!("rotated to {}{corrupt}", rotation.key_id)),
@@ -231,6 +232,7 @@ fn status_text(status: &StatusResponse) -> String {
             status.node_id, status.cluster_id
         );
     }
+
     let leader = status
         .members
         .iter()
@@ -241,6 +243,7 @@ fn status_text(status: &StatusResponse) -> String {
         Some(leader) => format!("{} at {}", leader.host_id, leader.addr),
         None => "none".into(),
     };
+
     let raft_log = format!(
         "{} to {}, committed {}, applied {}",
         status.first_index, status.last_index, status.commit_index, status.applied_index
@@ -260,6 +263,8 @@ fn status_text(status: &StatusResponse) -> String {
         ("Uptime", uptime.to_string()),
         ("Objects", objects.collect::<Vec<_>>().join(", ")),
     ];
+
+    // The remaining fields appear only when they apply.
     if status.paused {
         let text = "paused, so no container starts or stops until `swarmctl cluster resume`";
         fields.push(("Restore", text.to_owned()));
@@ -279,8 +284,11 @@ fn status_text(status: &StatusResponse) -> String {
     {
         fields.push(("CA key", unlock::root_key_protection(state).to_owned()));
     }
+
     if let Some(report) = &status.consistency {
-        let (outcome, index, members) = (&report.outcome, report.index, &report.members);
+        let outcome = &report.outcome;
+        let index = report.index;
+        let members = &report.members;
         let hashes = members.iter().filter(|each| !each.fingerprint.is_empty());
         let compared = format!("{} of {} managers compared", hashes.count(), members.len());
         fields.push((
@@ -293,11 +301,13 @@ fn status_text(status: &StatusResponse) -> String {
     {
         fields.push(("Backups", backup::schedule_text(schedule)));
     }
+
     let mut text = String::new();
     for (name, value) in fields {
         text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
     }
     text.push('\n');
+
     let columns = [
         "RAFT ID",
         "NODE",
@@ -333,10 +343,11 @@ fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
         let nodes = nodes_by_version.entry(&member.version).or_default();
         nodes.push(&member.host_id);
     }
+
     let versions = nodes_by_version
         .iter()
         .map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")));
-    let versions = Vec::from_iter(versions).join("; ");
+    let versions = versions.collect::<Vec<_>>().join("; ");
     let level = status.feature_level;
     (nodes_by_version.len() > 1).then(|| {
         format!("in progress: {versions}; feature level {level} until all managers are upgraded")
@@ -358,6 +369,7 @@ fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
         ),
         None => "catching up".to_owned(),
     };
+
     format!(
         "{} at {} does not vote yet: {progress}",
         member.host_id, member.addr
@@ -422,6 +434,7 @@ async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
     if context.format == Format::Json {
         return print_json(&add_tokens(json!({}), tokens));
     }
+
     let status = context.status().await?;
     let address = status
         .members
@@ -448,6 +461,8 @@ fn text(value: Option<impl ToString>) -> Option<String> {
 async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, &args.cluster).await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
+
+    // SwarmKit's spec has no fields for these settings, so they are stored as labels.
     let duration = |value: Option<Duration>| text(value.map(humantime::format_duration));
     let secret_retention = duration(args.history_secret_retention);
     let failed_task_retention = duration(args.failed_task_retention);
@@ -471,6 +486,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
             labels.insert(label.to_owned(), value);
         }
     }
+
     if let Some(limit) = args.task_history_limit {
         spec.orchestration
             .get_or_insert_default()
@@ -498,6 +514,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
             .get_or_insert_default()
             .auto_lock_managers = lock;
     }
+
     let rotation = KeyRotation {
         worker_join_token: args.rotate_join_token == Some(TokenRole::Worker),
         manager_join_token: args.rotate_join_token == Some(TokenRole::Manager),
@@ -507,6 +524,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     if Some(&spec) == cluster.spec.as_ref() && !rotates_a_key {
         return print_line(&cluster.id);
     }
+
     let request = UpdateClusterRequest {
         cluster_id: cluster.id.clone(),
         cluster_version: cluster.meta().version,
@@ -538,6 +556,7 @@ async fn print_update(
             unlock::warn_of_unprotected_backups(context).await;
         }
     }
+
     if args.rotate_join_token.is_some() {
         print_tokens(context).await?;
     } else if !has_new_key {

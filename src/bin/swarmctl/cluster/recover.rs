@@ -40,12 +40,14 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
     {
         send_key(&mut admin, &args.unlock).await?;
     }
+
     let mut node = NodeClient::new(control_socket(&socket_beside(socket)).await?);
     let response = node.recover(RecoverRequest { dry_run: true }).await?;
     print_text(&response.into_inner().preview)?;
     if args.dry_run {
         return Ok(());
     }
+
     if keeps_quorum(socket).await {
         bail!(
             "the managers have a quorum, so there is nothing to recover from; remove a lost \
@@ -54,12 +56,18 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
     }
     node.recover(RecoverRequest { dry_run: false }).await?;
     print_line("\nThe manager has been recovered.\n")?;
+
     let context = Context::connect(socket.to_owned(), Format::Table, None, false).await?;
     if restore::fetch(&context).await?.phase() == RestorePhase::Running {
         return Ok(());
     }
-    let (yes, dry_run) = (args.yes, !std::io::stdin().is_terminal());
-    restore::resume(&context, &restore::Args { yes, dry_run }).await
+
+    // Without a terminal nobody can confirm, so the cluster resumes only with `--yes`.
+    let resume_args = restore::Args {
+        yes: args.yes,
+        dry_run: !std::io::stdin().is_terminal(),
+    };
+    restore::resume(&context, &resume_args).await
 }
 
 /// Returns whether the manager keeps reporting a leader and other managers. A manager that could not
@@ -68,6 +76,7 @@ async fn keeps_quorum(socket: &Path) -> bool {
     let Ok(channel) = control_socket(socket).await else {
         return false;
     };
+
     let mut admin = AdminClient::new(channel);
     for _ in 0..QUORUM_POLLS {
         let Ok(status) = admin.status(StatusRequest {}).await else {

@@ -57,8 +57,9 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
     let mut report = fetch(context).await?;
     if report.is_preliminary {
         eprintln!("Waiting for the nodes to report their containers...");
-        report = poll(context, REPORTS_WAIT_MAX, |it| it.is_preliminary).await?;
+        report = poll(context, REPORTS_WAIT_MAX, |report| report.is_preliminary).await?;
     }
+
     if report.phase().is_paused() {
         let text = describe(&report, &local_containers().await) + ADVICE;
         print_text_or_message(context.format, &text, &report)?;
@@ -66,6 +67,8 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
             eprintln!("{STAYS_PAUSED}");
             return Ok(());
         }
+
+        // Only an operator who has seen the warning about the old host may override it.
         let ignores_old_host = !args.yes && report.old_host_addr.is_some();
         client(context)
             .resume_cluster(ResumeClusterRequest { ignores_old_host })
@@ -76,16 +79,22 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
             );
         }
     }
+
     let is_restoring = |report: &RestoreReport| report.phase() != RestorePhase::Running;
     let report = poll(context, STOPPING_WAIT_MAX, is_restoring).await?;
     ensure!(
         !is_restoring(&report),
         "the cluster has not resumed in time; run `swarmctl doctor`"
     );
+
     let mut text = format!("The cluster is running.\n{}", silent_nodes(&report));
     text += &awaited_volumes(&report);
     for node in &report.nodes {
-        if node.state.as_ref().is_some_and(|it| it.running_count() > 0) {
+        if node
+            .state
+            .as_ref()
+            .is_some_and(|state| state.running_count() > 0)
+        {
             let name = &node.name;
             text += &format!("Node {name} starts no task until its unknown containers stop.\n");
         }
@@ -102,6 +111,7 @@ pub async fn remove_placeholders(context: &Context, args: &Args) -> anyhow::Resu
     if list.is_empty() {
         return print_line("There are no placeholders.");
     }
+
     print_text(&list)?;
     if args.confirm("Delete the stopped ones, with their logs and anonymous volumes?")? {
         let request = RemovePlaceholdersRequest {};
@@ -118,17 +128,27 @@ pub async fn accept_volumes(
 ) -> anyhow::Result<()> {
     let names = request.names.clone();
     client(context).accept_volumes(request).await?;
+
     let is_due = |volume: &AwaitedVolume| {
         names.contains(&volume.name) && volume.state() != awaited_volume::State::Missing
     };
     let is_pending = |report: &RestoreReport| report.awaited_volumes.iter().any(is_due);
     let mut report = poll(context, CHECK_WAIT_MAX, is_pending).await?;
-    report.awaited_volumes.retain(|it| names.contains(&it.name));
+
+    // A volume that is no longer awaited has been accepted.
+    report
+        .awaited_volumes
+        .retain(|volume| names.contains(&volume.name));
     for name in &names {
-        if report.awaited_volumes.iter().all(|it| it.name != *name) {
+        if report
+            .awaited_volumes
+            .iter()
+            .all(|volume| volume.name != *name)
+        {
             print_line(name)?;
         }
     }
+
     ensure!(
         !is_pending(&report),
         "the restored host has not checked the volumes yet; it does once swarmd and Docker run \
@@ -153,33 +173,42 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
         }
         response => response?.into_inner(),
     };
-    // An operator may turn back in the middle of an upgrade. If the previous release leads then, it
-    // answers for the release before itself.
+
+    // An operator may turn back in the middle of an upgrade. A leader of the previous version would
+    // then check a downgrade to the version before that.
     ensure!(
         response.release == PREVIOUS_RELEASE,
         "cannot check a downgrade to {PREVIOUS_RELEASE}: the leader runs another release than this \
          swarmctl, so nothing was checked; run `systemctl restart swarmd` on the leader until a \
          manager of this release leads, and try again"
     );
+
     let release = &response.release;
     if response.obstacles.is_empty() {
         let text = format!("Release {release} can run this cluster.\n");
         return print_text_or_message(context.format, &text, &response);
     }
-    let lines = response.obstacles.iter().map(|it| sanitize(it) + "\n");
-    print_text_or_message(context.format, &String::from_iter(lines), &response)?;
+    let text: String = response
+        .obstacles
+        .iter()
+        .map(|obstacle| sanitize(obstacle) + "\n")
+        .collect();
+    print_text_or_message(context.format, &text, &response)?;
     bail!("release {release} would not honour all of this cluster's state")
 }
 
-/// Names the pause, which the explanation of a single service or task does not cover.
+/// Warns if the cluster is paused, which the explanation of a single service or task does not say.
 pub async fn warn_if_paused(context: &Context) {
-    if fetch(context).await.is_ok_and(|it| it.phase().is_paused()) {
+    if fetch(context)
+        .await
+        .is_ok_and(|report| report.phase().is_paused())
+    {
         eprintln!("{STAYS_PAUSED}");
     }
 }
 
 /// Fails during a restore, when the stored tasks do not show which containers run. A leader that
-/// gives no report, such as one of an earlier release, counts as running.
+/// gives no report, such as one of an earlier version, counts as running.
 pub async fn ensure_running(context: &Context) -> anyhow::Result<()> {
     ensure!(
         fetch(context).await.unwrap_or_default().phase() == RestorePhase::Running,
@@ -215,7 +244,8 @@ async fn poll(
     }
 }
 
-/// Asks the Engine of this host, if there is one, for what agents do not report.
+/// Asks this host's Engine, if any, for the service and image of each container. Agents report
+/// neither.
 async fn local_containers() -> ContainerNames {
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     let socket = host
@@ -225,10 +255,15 @@ async fn local_containers() -> ContainerNames {
     let Ok(Ok(list)) = timeout(ENGINE_TIMEOUT, engine.get("/containers/json?all=1")).await else {
         return ContainerNames::new();
     };
-    let named = list.as_array().into_iter().flatten().filter_map(|it| {
-        let service = it["Labels"]["com.docker.swarm.service.name"].as_str()?;
-        let names = (service.to_owned(), it["Image"].as_str()?.to_owned());
-        Some((it["Id"].as_str()?.to_owned(), names))
-    });
+
+    let named = list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|container| {
+            let service = container["Labels"]["com.docker.swarm.service.name"].as_str()?;
+            let names = (service.to_owned(), container["Image"].as_str()?.to_owned());
+            Some((container["Id"].as_str()?.to_owned(), names))
+        });
     named.collect()
 }

@@ -98,6 +98,7 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
         }
         _ => Names::default(),
     };
+
     let tokens = response.tokens.iter();
     let rows: Vec<_> = tokens.map(|token| row(token, &names)).collect();
     print_rows(context.format, &rows)
@@ -126,12 +127,14 @@ impl Row for TokenRow {
         let labels: Vec<String> = labels
             .map(|(key, value)| format!("{key}={value}"))
             .collect();
+
         let newest = self.joined.iter().rev().take(NODES_SHOWN);
         let mut joined = newest.cloned().collect::<Vec<_>>().join(", ");
         let others = (self.uses as usize).saturating_sub(NODES_SHOWN);
         if others > 0 {
             joined.push_str(&format!(" and {others} more"));
         }
+
         vec![
             self.id.clone(),
             self.role.clone(),

@@ -53,7 +53,7 @@ pub async fn is_locked(admin: &mut AdminClient<Channel>) -> tonic::Result<bool> 
     Ok(admin.status(StatusRequest {}).await?.get_ref().locked)
 }
 
-/// Reads the key or asks for it, sends it to a locked manager, and waits until that has used it.
+/// Reads the key or asks for it, sends it to a locked manager, and waits until it is unlocked.
 pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> anyhow::Result<()> {
     let mut keys = args.read()?;
     if keys.is_empty() && !std::io::stdin().is_terminal() {
@@ -64,6 +64,7 @@ pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> an
         unlock_key.push_str(&key.text());
         unlock_key.push('\n');
     }
+
     if unlock_key.is_empty() {
         let term = Term::stderr();
         if !term.is_term() {
@@ -74,7 +75,9 @@ pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> an
             .read_secure_line()
             .context("cannot read the unlock key")?;
     }
+
     admin.unlock(UnlockRequest { unlock_key }).await?;
+
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -109,6 +112,7 @@ async fn rotate_unlock_key(context: &mut Context) -> anyhow::Result<()> {
     if !spec.encryption_config().auto_lock_managers {
         bail!("autolock is off; enable it with `swarmctl cluster update --autolock=true`");
     }
+
     let request = UpdateClusterRequest {
         cluster_id: cluster.id.clone(),
         cluster_version: cluster.meta().version,
@@ -173,6 +177,7 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
     let mut client = RootKeyClient::new(context.channel.clone());
     let response = client.protect(ProtectRootKeyRequest {}).await?;
     let state = response.into_inner();
+
     let change = if state.changed {
         "was re-encrypted"
     } else {

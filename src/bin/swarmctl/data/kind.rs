@@ -50,7 +50,8 @@ impl Entry {
         annotations: Option<Annotations>,
         templating: Option<Driver>,
     ) -> Entry {
-        let (meta, annotations) = (meta.unwrap_or_default(), annotations.unwrap_or_default());
+        let meta = meta.unwrap_or_default();
+        let annotations = annotations.unwrap_or_default();
         Entry {
             id,
             name: annotations.name,
@@ -138,6 +139,7 @@ impl Kind {
             });
             return Ok(entries.collect());
         }
+
         let request = request_with_flag(ListConfigsRequest::default(), Some(METADATA_OMIT_DATA));
         let configs = context.pages(request).await?.try_concat().await?;
         let entries = configs.into_iter().map(|config| {
@@ -166,7 +168,7 @@ impl Kind {
     }
 
     /// Stores the entry's name and labels and, unless `data` is empty, makes a new version. The
-    /// entry then describes the version that has the name.
+    /// entry is updated with the ID and metadata of the version that is now current.
     pub(super) async fn rotate(
         self,
         context: &mut Context,

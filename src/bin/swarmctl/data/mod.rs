@@ -74,6 +74,7 @@ pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow:
                 kind == Kind::Secret || driver.is_none(),
                 "--driver applies only to secrets"
             );
+
             let data = if driver.is_some() {
                 Vec::new()
             } else {
@@ -107,9 +108,12 @@ pub async fn run(context: &mut Context, kind: Kind, command: Command) -> anyhow:
                     documents.push(args.document(&secret, &secret)?);
                     continue;
                 }
+
                 let config = resolve::config(context, reference).await?;
                 let mut document = args.document(&config, &config)?;
-                if let Some(spec) = config.spec.filter(|_| args.pretty) {
+                if args.pretty
+                    && let Some(spec) = config.spec
+                {
                     document["Spec"]["Data"] = String::from_utf8_lossy(&spec.data).into();
                 }
                 documents.push(document);

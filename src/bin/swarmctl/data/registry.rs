@@ -55,6 +55,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
                 username,
                 password: input.trim_end_matches(['\r', '\n']).to_owned(),
             };
+
             let CreateLoginRequest {
                 host,
                 username,
@@ -64,6 +65,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
             if let LoginCheck::Rejected(error) = &check {
                 bail!("cannot log in to {host}: {error}; check the user name and password");
             }
+
             let response = client.create_login(request).await?;
             if let LoginCheck::Unknown(error) = check {
                 let cause = sanitize(&error.message);
@@ -75,9 +77,11 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
         Command::Ls => {
             let response = client.list_logins(ListLoginsRequest {}).await?;
             let logins = response.into_inner().logins.into_iter();
-            return print_rows(context.format, &Vec::from_iter(logins.map(LoginRow::from)));
+            let rows: Vec<LoginRow> = logins.map(LoginRow::from).collect();
+            return print_rows(context.format, &rows);
         }
     };
+
     let login = response.into_inner();
     print_text_or_message(context.format, &format!("{}\n", login.host), &login)
 }
@@ -89,6 +93,7 @@ async fn local_engine(context: &Context) -> Upstream {
     if let Some(socket) = facts.and_then(|facts| facts.into_inner().host?.engine_socket) {
         return Upstream::engine(socket.into());
     }
+
     let host = std::env::var("DOCKER_HOST").unwrap_or_default();
     let socket = host
         .strip_prefix("unix://")

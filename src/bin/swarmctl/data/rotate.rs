@@ -40,7 +40,8 @@ pub struct Args {
 }
 
 pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
-    let (all, name) = (kind.list(context).await?, &args.name);
+    let all = kind.list(context).await?;
+    let name = &args.name;
     let is_current = |entry: &&Entry| former_name(&entry.labels).is_none();
     let current = all
         .iter()
@@ -49,10 +50,12 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     let mut target = current
         .with_context(|| format!("{kind} {name} not found"))?
         .clone();
+
     if let Some(file) = &args.file {
         let data = read_input(file)?;
-        // The manager takes empty data for unchanged.
+        // The manager would treat empty data as a request to keep the current data.
         ensure!(!data.is_empty(), "{} is empty", file.display());
+
         // After a failed rotation, the label already names the version that worked.
         target
             .labels
@@ -62,11 +65,14 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     } else if args.rollback {
         let previous = previous_version(&target, &all)
             .with_context(|| format!("cannot roll back {name}: no previous version"))?;
-        (target.id, target.meta) = (previous.id.clone(), previous.meta);
+        target.id = previous.id.clone();
+        target.meta = previous.meta;
         target.labels.remove(FALLBACK_LABEL);
         kind.rotate(context, &mut target, Vec::new()).await?;
     }
     print_line(&target.id)?;
+
+    // The fallback label is removed last, so that an interrupted rotation can still be rolled back.
     switch_services(context, kind, &target, args.wait_timeout).await?;
     if target.labels.remove(FALLBACK_LABEL).is_some() {
         kind.rotate(context, &mut target, Vec::new()).await?;
@@ -82,6 +88,7 @@ fn previous_version<'a>(current: &Entry, all: &'a [Entry]) -> Option<&'a Entry> 
         let fallback = all.iter().find(|entry| entry.id == *id);
         return fallback.filter(|entry| entry.id == current.id || is_old(entry));
     }
+
     let created = |entry: &Entry| entry.meta.created_at.unwrap_or_default();
     let now = time::now();
     // A version that is newer than the current one has been rolled back.
@@ -109,10 +116,13 @@ async fn switch_services(
         is_user
     });
     services.sort_by(|a, b| service_name(a).cmp(service_name(b)));
-    let (wait, count) = (WaitOptions::with_timeout(wait_timeout), services.len());
+
+    let wait = WaitOptions::with_timeout(wait_timeout);
+    let count = services.len();
     for (index, service) in services.iter().enumerate() {
         let name = service_name(service);
         eprintln!("Switching service {name} ({} of {count})", index + 1);
+
         let switch = async |_: &mut Context, spec: &mut ServiceSpec| {
             for id in reference_ids(kind, spec, target) {
                 id.clone_from(&target.id);
@@ -127,6 +137,7 @@ async fn switch_services(
             }
             wait.until_converged(context, &service).await
         };
+
         if let Err(error) = update.await {
             bail!(
                 "stopped at service {name}, with {index} of {count} switched: {}; run `swarmctl \
@@ -144,13 +155,17 @@ fn reference_ids<'a>(kind: Kind, spec: &'a mut ServiceSpec, entry: &Entry) -> Ve
     let Ok(container) = container_mut(spec) else {
         return Vec::new();
     };
-    let (secrets, configs) = (container.secrets.iter_mut(), container.configs.iter_mut());
+
     match kind {
-        Kind::Secret => secrets
+        Kind::Secret => container
+            .secrets
+            .iter_mut()
             .filter(|reference| reference.secret_name == entry.name)
             .map(|reference| &mut reference.secret_id)
             .collect(),
-        Kind::Config => configs
+        Kind::Config => container
+            .configs
+            .iter_mut()
             .filter(|reference| reference.config_name == entry.name)
             .map(|reference| &mut reference.config_id)
             .collect(),

@@ -55,6 +55,7 @@ impl Row for ServiceRow<'_> {
                 replicas += &format!(", {which} run {time}");
             }
         }
+
         vec![
             self.args.short_id(&self.id),
             self.name.clone(),
@@ -86,11 +87,13 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
     } else {
         super::print_warnings(response)
     };
+
     let with_statuses = services.into_iter().zip(response.statuses);
     let mut rows: Vec<_> = with_statuses
         .map(|(service, status)| row(service, &status, args))
         .collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));
+
     for ServiceRow { name, update, .. } in &rows {
         if update.ends_with("paused") && !args.quiet {
             eprintln!(
@@ -113,6 +116,7 @@ fn row<'a>(service: Service, status: &ServiceStatus, args: &'a ListArgs) -> Serv
         UpdateState::RollbackPaused => "rollback paused",
         UpdateState::RollbackCompleted => "rolled back",
     };
+
     let last_run = task::schedule(&service).and(last_run(&service));
     let next_run = cron::next_run(&service, time::now().seconds);
     let mut spec = service.spec.unwrap_or_default();

@@ -75,6 +75,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
             selector.task_ids.push(task.map_err(|_| service_error)?.id);
         }
     }
+
     let options = LogSubscriptionOptions {
         streams: vec![LogStream::Stdout.into(), LogStream::Stderr.into()],
         follow: args.follow,
@@ -82,6 +83,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
         since: args.since,
     };
     let mut reader = LogReader::new(context.channel.clone(), selector, options);
+
     let mut prefixes: HashMap<String, String> = HashMap::new();
     while let Some(messages) = reader.next().await? {
         for mut message in messages {
@@ -89,6 +91,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
             if !prefixes.contains_key(&source.task_id) {
                 prefixes.insert(source.task_id.clone(), line_prefix(context, &source).await);
             }
+
             let result = match context.format {
                 Format::Json => print_json_line(&source, &message),
                 Format::Table => print_text_line(&args, &prefixes[&source.task_id], &message),
@@ -104,7 +107,8 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
 
 /// Returns `TASK@NODE`, with IDs instead of names if a lookup fails or is disabled.
 async fn line_prefix(context: &mut Context, source: &LogContext) -> String {
-    let (mut task, mut node) = (source.task_id.clone(), source.node_id.clone());
+    let mut task = source.task_id.clone();
+    let mut node = source.node_id.clone();
     if !context.no_resolve {
         if let Ok(found) = resolve::task(context, &task).await {
             task = format!("{}.{task:.12}", short_task_name(&found));
@@ -129,6 +133,7 @@ fn print_text_line(args: &Args, line_prefix: &str, message: &LogMessage) -> io::
     if !args.raw && !line.ends_with(b"\n") {
         line.push(b'\n');
     }
+
     match message.stream() {
         LogStream::Stderr => io::stderr().write_all(&line),
         _ => io::stdout().write_all(&line),

@@ -170,6 +170,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 "service {service} is not a job; restart it with `swarmctl service update --force \
                  {service}`"
             );
+
             let force = async |_: &mut Context, spec: &mut ServiceSpec| {
                 let task = spec.task.get_or_insert_default();
                 task.force_update = task.force_update.wrapping_add(1);
@@ -194,7 +195,9 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 let stored = resolve::service(context, reference).await?;
                 let mut with_defaults = stored.clone();
                 defaults::fill_service_spec(with_defaults.spec.get_or_insert_default());
-                with_defaults.previous_spec.take_if(|_| args.pretty);
+                if args.pretty {
+                    with_defaults.previous_spec = None;
+                }
                 documents.push(args.document(&stored, &with_defaults)?);
             }
             args.print(context, &documents)
@@ -235,6 +238,7 @@ pub async fn update_spec(
         let mut service = resolve::service(context, reference).await?;
         let before = service.spec.clone();
         edit(context, service.spec.get_or_insert_default()).await?;
+
         let phase = Phase::of(&service);
         if service.spec == before && !phase.is_paused() && phase != Phase::Failed {
             return Ok(service);
@@ -292,7 +296,7 @@ async fn report_and_wait(
     }
     for service in services {
         match wait.until_converged(context, service).await {
-            // The write has succeeded.
+            // The write has succeeded, so being unable to watch its progress is no failure.
             Err(error) if error.is::<EngineLeads>() => eprintln!("Warning: {error}"),
             result => result?,
         }
@@ -318,6 +322,7 @@ async fn scale(
             .context(name.to_owned())?;
         changes.push((service.id, replicas));
     }
+
     let mut services = Vec::new();
     for (id, replicas) in changes {
         let edit =

@@ -35,6 +35,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     for name in &args.services {
         service_ids.push(resolve::service(context, name).await?.id);
     }
+
     let mut request = RebalanceRequest {
         service_ids,
         parallelism_max: args.max_parallel,
@@ -45,6 +46,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     for note in &plan.notes {
         eprintln!("Note: {note}.");
     }
+
     if args.dry_run {
         return print_plan(context, &plan);
     }
@@ -62,9 +64,11 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         let mut response = send(context, &request, RETRY_TIMEOUT).await?;
         moves_started += u64::from(response.started);
         if response.started == 0 && response.in_progress == 0 && !response.moves.is_empty() {
-            let (count, notes) = (response.moves.len(), response.notes.join("; "));
+            let count = response.moves.len();
+            let notes = response.notes.join("; ");
             bail!("{count} remaining moves cannot start: {notes}");
         }
+
         // With an update delay, let the started moves finish (polling with dry runs), then pause.
         if response.started > 0 && !delay.is_zero() {
             request.dry_run = true;
@@ -74,12 +78,14 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
             }
             tokio::time::sleep(delay).await;
         }
+
         let remaining = response.moves.len() as u64 + response.in_progress;
         progress.show(total.saturating_sub(remaining), total, "");
         if remaining == 0 {
             progress.finish();
             return Ok(());
         }
+
         // The leader plans a failed move again. Give up after two attempts per move on average.
         if moves_started > total * 2 {
             bail!(

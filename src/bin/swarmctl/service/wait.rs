@@ -66,6 +66,7 @@ impl WaitOptions {
         if self.detach == Some(true) || !Workload::of(requested).goal.has_tasks() {
             return Ok(());
         }
+
         let name = resolve::service_name(requested);
         let goal = if is_job(requested) {
             "complete"
@@ -73,22 +74,31 @@ impl WaitOptions {
             "running"
         };
         let mut display = (!self.quiet).then(|| Progress::new(goal));
+
         let mut fewest_failures = u64::MAX;
         let started = Instant::now();
-        let (mut last_state, mut changed_at) = (None, started);
+        let mut last_state = None;
+        let mut changed_at = started;
         loop {
             let polled_at = Instant::now();
             let (progress, service) = load(context, &requested.id).await?;
             ensure_update_not_failed(context, requested, &service).await?;
-            let (phase, done, total) = (progress.phase(), progress.done, progress.total);
-            let (failures, period) = (progress.failures, monitor_period(&service));
+
+            let phase = progress.phase();
+            let done = progress.done;
+            let total = progress.total;
+            let failures = progress.failures;
+            let period = monitor_period(&service);
             let state = Some((phase, done, failures));
             if last_state != state {
-                (last_state, changed_at) = (state, Instant::now());
+                last_state = state;
+                changed_at = Instant::now();
             }
+
             // Failures from before the wait do not end it, since their cause may be gone.
             fewest_failures = fewest_failures.min(failures);
             let is_crash_loop = failures > fewest_failures && failures >= CRASH_LOOP_FAILURES;
+
             let detail = match (phase, workload::Phase::of(&service)) {
                 (Phase::Monitoring, _) if !is_crash_loop => format!("monitoring for {period:?}"),
                 (_, workload::Phase::RollingBack) if progress.obstacle.is_empty() => {
@@ -99,6 +109,7 @@ impl WaitOptions {
             if let Some(display) = &mut display {
                 display.show(done, total, &detail);
             }
+
             let unchanged_for = polled_at.saturating_duration_since(changed_at);
             // Task timestamps may come from an earlier leader whose clock was ahead. The monitor
             // period therefore also ends once it has elapsed locally.
@@ -108,6 +119,7 @@ impl WaitOptions {
                 self.report(&service, &progress.skipped_nodes);
                 return Ok(());
             }
+
             let timed_out = match (self.wait_timeout, phase) {
                 (None, Phase::Blocked) => unchanged_for >= BLOCKED_TIMEOUT,
                 (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),
@@ -127,6 +139,7 @@ impl WaitOptions {
                     continue;
                 }
             };
+
             let separator = if detail.is_empty() { "" } else { ": " };
             bail!(
                 "{done} of {total} tasks are {goal} {outcome}{separator}{detail}; see `swarmctl \
@@ -138,10 +151,9 @@ impl WaitOptions {
     /// Prints the outcome of the update, and the paused or down nodes that a global service skips.
     fn report(&self, service: &Service, skipped: &[String]) {
         let has_outcome = workload::Phase::of(service) != workload::Phase::Unchanged;
-        if let Some(status) = service
-            .update_status
-            .as_ref()
-            .filter(|_| has_outcome && !self.quiet)
+        if has_outcome
+            && !self.quiet
+            && let Some(status) = &service.update_status
         {
             eprintln!("{}", status.message);
         }
@@ -167,6 +179,7 @@ async fn ensure_update_not_failed(
         [Pending | Unchanged | Updating, RolledBack] => ("the update was rolled back", 1),
         _ => return Ok(()),
     };
+
     let cause = updates::failure_text(context, &current.id, newer_records).await;
     let message = current.update_status().message.clone();
     match cause {

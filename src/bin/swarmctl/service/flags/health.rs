@@ -41,6 +41,7 @@ impl HealthFlags {
             });
             return;
         }
+
         edit(&mut container.healthcheck, |check| {
             let before = check.clone();
             match self.health_cmd.as_deref() {
@@ -53,6 +54,7 @@ impl HealthFlags {
             set_if_given(&mut check.retries, &self.health_retries);
             set_if_given(&mut check.start_period, &self.health_start_period);
             set_if_given(&mut check.start_interval, &self.health_start_interval);
+
             // Changing any setting undoes an earlier `--no-healthcheck`.
             if *check != before && check.test == ["NONE"] {
                 check.test.clear();

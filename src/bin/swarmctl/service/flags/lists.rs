@@ -137,6 +137,7 @@ impl Additions {
     ) -> anyhow::Result<()> {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         merge_map(labels, &self.label, &removals.label_rm);
+
         edit(&mut spec.endpoint, |endpoint| {
             let target = |port: &PortConfig| (port.target_port, port.protocol, port.publish_mode);
             let removed_ports: Vec<_> = removals.publish_rm.iter().flatten().map(target).collect();
@@ -147,6 +148,7 @@ impl Additions {
                 (port.published_port, target(port))
             });
         });
+
         let task = spec.task.get_or_insert_default();
         edit(&mut task.placement, |placement| {
             let without_spaces = |text: &String| text.replace(' ', "");
@@ -163,19 +165,25 @@ impl Additions {
                 &removals.placement_pref_rm,
             );
         });
+
         edit(&mut task.resources, |resources| {
             edit(&mut resources.reservations, |reserved| {
-                let (add, remove) = (&self.generic_resource, &removals.generic_resource_rm);
+                let add = &self.generic_resource;
+                let remove = &removals.generic_resource_rm;
                 merge(&mut reserved.generic, add, remove, |entry| {
                     generic::kind(entry).to_owned()
                 });
             });
         });
-        let (mut added, mut removed) = (self.network.clone(), removals.network_rm.clone());
+
+        // The flags name networks, but the spec refers to them by ID.
+        let mut added = self.network.clone();
+        let mut removed = removals.network_rm.clone();
         let added_names = added.iter_mut().map(|config| &mut config.target);
         for name in added_names.chain(&mut removed) {
             *name = resolve::network(context, name).await?.id;
         }
+
         // Old clients use the deprecated `spec.networks`, which is ignored once `task.networks` has
         // entries. Move them over before editing, so that none are lost.
         if task.networks.is_empty() && !(added.is_empty() && removed.is_empty()) {
@@ -206,6 +214,7 @@ impl Additions {
             |limit| limit.name.clone(),
         );
         merge_set(&mut spec.groups, &self.group, &removals.group_rm);
+
         spec.hosts.retain(|entry| {
             let (ip, host) = entry.split_once(' ').unwrap_or_default();
             !removals
@@ -214,6 +223,7 @@ impl Additions {
                 .any(|removed| removed == host || *removed == format!("{host}:{ip}"))
         });
         merge_set(&mut spec.hosts, &self.host, &[]);
+
         edit(&mut spec.dns_config, |dns| {
             merge_set(&mut dns.nameservers, &self.dns, &removals.dns_rm);
             merge_set(&mut dns.search, &self.dns_search, &removals.dns_search_rm);
@@ -228,7 +238,7 @@ impl Additions {
         removals: &Removals,
         spec: &mut ContainerSpec,
     ) -> anyhow::Result<()> {
-        let (mut secrets, mut configs) = (Vec::new(), Vec::new());
+        let mut secrets = Vec::new();
         for (name, file) in &self.secret {
             let secret = resolve::secret(context, name).await?;
             secrets.push(SecretReference {
@@ -237,6 +247,8 @@ impl Additions {
                 target: Some(secret_reference::Target::File(file.clone())),
             });
         }
+
+        let mut configs = Vec::new();
         for (name, file) in &self.config {
             let config = resolve::config(context, name).await?;
             configs.push(ConfigReference {
@@ -245,6 +257,7 @@ impl Additions {
                 target: Some(config_reference::Target::File(file.clone())),
             });
         }
+
         spec.secrets
             .retain(|old| !removals.secret_rm.contains(&old.secret_name));
         spec.configs

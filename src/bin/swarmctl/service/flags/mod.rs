@@ -99,6 +99,7 @@ impl CreateFlags {
         for path in &self.env_file {
             lists::merge_env(&mut container.env, &parse::env_file(path)?, &[]);
         }
+
         let mut spec = ServiceSpec::default();
         let random_name = || format!("service_{:.8}", ids::new_id());
         spec.annotations.get_or_insert_default().name =
@@ -117,6 +118,7 @@ impl CreateFlags {
             }),
             ModeName::GlobalJob => Mode::GlobalJob(GlobalJob {}),
         });
+
         self.shared
             .apply(context, &Removals::default(), &mut spec)
             .await?;
@@ -203,6 +205,7 @@ impl SharedFlags {
                 "--max-concurrent needs --mode replicated-job"
             ),
         }
+
         if let Some(mode) = self.endpoint_mode {
             edit(&mut spec.endpoint, |endpoint| endpoint.mode = mode as i32);
         }
@@ -211,6 +214,7 @@ impl SharedFlags {
         self.additions
             .apply_to_service(context, removals, spec)
             .await?;
+
         let container = container_mut(spec)?;
         self.container.apply(container);
         self.health.apply(container);
@@ -223,6 +227,7 @@ impl SharedFlags {
                 ),
             }
         }
+
         self.additions.apply_to_container(removals, container);
         self.additions
             .apply_secrets_and_configs(context, removals, container)
@@ -287,6 +292,7 @@ impl ContainerFlags {
         set_if_given(&mut container.stop_grace_period, &self.stop_grace_period);
         set_if_given(&mut container.pids_limit, &self.limit_pids);
         set_if_given(&mut container.oom_score_adj, &self.oom_score_adj);
+
         let added = &mut container.capability_add;
         let dropped = &mut container.capability_drop;
         let drops = self.cap_drop.iter();
@@ -366,6 +372,7 @@ impl TaskFlags {
                 set_if_given(&mut limits.memory_bytes, &self.limit_memory);
             });
         });
+
         edit(&mut task.placement, |placement| {
             set_if_given(&mut placement.max_replicas, &self.replicas_max_per_node)
         });
@@ -376,6 +383,8 @@ impl TaskFlags {
             }
             driver.options.extend(self.log_opt.iter().cloned());
         });
+
+        // An unset policy stays unset unless a flag changes it, so that the tasks do not restart.
         let mut policy = task.restart.unwrap_or_else(defaults::restart_policy);
         let condition = self.restart_condition.map(|name| name as i32);
         set_if_given(&mut policy.condition, &condition);

@@ -28,12 +28,16 @@ pub fn parse_attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
             (key, _) => bail!("unknown field {key:?}"),
         }
     }
+
     ensure!(!config.target.is_empty(), "missing network name");
     Ok(config)
 }
 
 pub fn parse_ports(text: &str) -> anyhow::Result<Ports> {
-    let (mut published, mut target, mut protocol, mut mode) = ("0", "0", "tcp", "ingress");
+    let mut published = "0";
+    let mut target = "0";
+    let mut protocol = "tcp";
+    let mut mode = "ingress";
     if text.contains('=') {
         for field in text.split(',') {
             match field.split_once('=') {
@@ -48,16 +52,19 @@ pub fn parse_ports(text: &str) -> anyhow::Result<Ports> {
         (target, protocol) = text.split_once('/').unwrap_or((text, protocol));
         (published, target) = target.split_once(':').unwrap_or((published, target));
     }
+
     let protocol = Protocol::from_str_name(&protocol.to_uppercase())
         .context("protocol must be tcp, udp or sctp")?;
     let mode =
         PublishMode::from_str_name(&mode.to_uppercase()).context("mode must be ingress or host")?;
-    let (mut published, targets) = (parse_port_range(published)?, parse_port_range(target)?);
+    let mut published = parse_port_range(published)?;
+    let targets = parse_port_range(target)?;
     ensure!(!targets.contains(&0), "missing target port");
     ensure!(
         published == (0..=0) || published.len() == targets.len(),
         "published and target ranges differ in length"
     );
+
     let ports = targets.map(|target| PortConfig {
         name: String::new(),
         protocol: protocol as i32,

@@ -73,6 +73,7 @@ pub fn env_file(path: &Path) -> Result<Vec<String>> {
         .trim_start_matches('\u{feff}')
         .lines()
         .map(str::trim_start);
+
     let mut entries = Vec::new();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (key, _) = key_value::parse(line).with_context(error_context)?;
@@ -144,12 +145,14 @@ pub fn mount(text: &str) -> Result<Mount> {
         text.contains('='),
         "expected fields such as type=bind,source=/srv,target=/data"
     );
+
     let mut mount = Mount::default();
     mount.set_type(mount::Type::Volume);
     for (key, value) in fields(text)? {
         set_mount_field(&mut mount, &key.to_lowercase(), &value)
             .with_context(|| format!("invalid or unsupported field {key}={value}"))?;
     }
+
     ensure!(!mount.target.is_empty(), "missing target");
     for (has_options, kind) in [
         (mount.bind_options.is_some(), mount::Type::Bind),
@@ -173,7 +176,9 @@ fn set_mount_field(mount: &mut Mount, key: &str, value: &str) -> Option<()> {
         "0" | "FALSE" => Some(false),
         _ => None,
     };
-    let (bind, tmpfs) = (&mut mount.bind_options, &mut mount.tmpfs_options);
+
+    let bind = &mut mount.bind_options;
+    let tmpfs = &mut mount.tmpfs_options;
     match key {
         "type" => mount.set_type(mount::Type::from_str_name(&upper)?),
         "source" | "src" => mount.source = value.to_owned(),
@@ -214,6 +219,7 @@ pub fn file_reference(text: &str) -> Result<(String, FileTarget)> {
         gid: "0".to_owned(),
         mode: 0o444,
     };
+
     for (key, value) in fields(text)? {
         match key.to_lowercase().as_str() {
             // The short form: only a name.
@@ -230,6 +236,7 @@ pub fn file_reference(text: &str) -> Result<(String, FileTarget)> {
             _ => bail!("unknown field {key:?}: expected source, target, uid, gid or mode"),
         }
     }
+
     ensure!(!source.is_empty(), "missing source");
     if file.name.is_empty() {
         file.name.clone_from(&source);

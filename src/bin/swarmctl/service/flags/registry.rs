@@ -14,6 +14,7 @@ use swarm_manager::api::image_ref::{ImageRef, server_address};
 pub fn credentials(image: &str) -> Result<Option<String>> {
     let domain = ImageRef::parse(image)?.domain;
     let server = server_address(&domain);
+
     let default_dir = || std::env::home_dir().unwrap_or_default().join(".docker");
     let dir = std::env::var_os("DOCKER_CONFIG").map_or_else(default_dir, PathBuf::from);
     let path = dir.join("config.json");
@@ -27,6 +28,7 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         result => result.with_context(error_context)?,
     };
+
     Ok(find_credentials(&config, server)
         .with_context(error_context)?
         .map(|mut auth| {
@@ -44,6 +46,7 @@ fn find_credentials(config: &[u8], server: &str) -> Result<Option<Value>> {
         let program = format!("docker-credential-{helper}");
         return run_credential_helper(&program, server).context(program);
     }
+
     let auths = &config["auths"];
     let entry = auths
         .get(server)
@@ -51,6 +54,7 @@ fn find_credentials(config: &[u8], server: &str) -> Result<Option<Value>> {
     let Some(encoded) = entry["auth"].as_str() else {
         return Ok(None);
     };
+
     let decoded = String::from_utf8(BASE64.decode(encoded.as_bytes())?)?;
     let (user, password) = decoded.split_once(':').context("missing password")?;
     let token = &entry["identitytoken"];
@@ -67,12 +71,14 @@ fn run_credential_helper(program: &str, server: &str) -> Result<Option<Value>> {
         .spawn()?;
     let stdin = child.stdin.as_mut().context("no input pipe")?;
     stdin.write_all(server.as_bytes())?;
+
     // `wait_with_output` closes the helper's standard input, which ends the request.
     let output = child.wait_with_output()?;
     if output.stdout.starts_with(b"credentials not found") {
         return Ok(None);
     }
     ensure!(output.status.success(), "{}", output.status);
+
     let login: Value = serde_json::from_slice(&output.stdout)?;
     // This user name is how a credential helper marks the secret as an identity token.
     Ok(Some(if login["Username"] == "<token>" {

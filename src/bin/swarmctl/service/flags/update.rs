@@ -77,6 +77,7 @@ impl PolicyFlags {
             let order = self.update_order.map(|order| order as i32);
             set_if_given(&mut config.order, &order);
         });
+
         edit_config(&mut spec.rollback, |config| {
             set_if_given(&mut config.parallelism, &self.rollback_parallelism);
             set_if_given(&mut config.delay, &self.rollback_delay);
