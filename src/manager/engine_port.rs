@@ -35,6 +35,7 @@ impl EnginePort {
         let mut addr = config.remote.local_addr()?;
         let is_migrated = addr.port() == MIGRATION_PORT
             || (config.allow_engine_managers && addr.port() != ENGINE_PORT);
+
         addr.set_port(ENGINE_PORT);
         is_migrated.then(|| EnginePort {
             addr,
@@ -51,6 +52,7 @@ impl EnginePort {
     ) {
         while let Some(listener) = stop.run_until_cancelled(self.bind()).await {
             tracing::info!(addr = %self.addr, "listening on the Engine's former port");
+
             let release = stop.child_token();
             let promoted = async {
                 stop.run_until_cancelled(self.wait_until(|| !self.is_engine_worker()))
@@ -75,6 +77,7 @@ impl EnginePort {
                 }
                 Err(_) => {}
             }
+
             tokio::time::sleep(delay).await;
         }
     }
@@ -91,8 +94,8 @@ impl EnginePort {
         }
     }
 
-    /// Returns true if this manager is paired with a worker. An Engine that still has a manager's
-    /// certificate would need the port after a restart.
+    /// Returns true if this manager's paired Engine is a worker. An Engine that still has a
+    /// manager's certificate does not count, because it would need the port after a restart.
     fn is_engine_worker(&self) -> bool {
         let node = |id: &str| self.store.view(|view| view.get::<Node>(id)).ok().flatten();
         let engine = node(&self.node_id).and_then(|own| node(pair::engine_id(&own)?));

@@ -81,13 +81,19 @@ impl Manager {
     ) -> Result<Manager, ManagerError> {
         let started_at = Instant::now();
         let unlock_key = initial_unlock_key(&config)?;
-        let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
+
         // Bind first, so that a busy port fails the start before the group admits this member.
+        let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
         let monitoring = Listeners::bind(config.metrics, config.ui).await?;
         let started = start_member(&config, request).await?;
-        let (mut tasks, mut slow_tasks) = (TaskSet::default(), TaskSet::default());
+
+        let mut tasks = TaskSet::default();
+        let mut slow_tasks = TaskSet::default();
         let services = Services::start(&config, &started, started_at, &mut tasks);
-        let (member, store, directory) = (started.member, started.store, started.directory);
+        let member = started.member;
+        let store = started.store;
+        let directory = started.directory;
+
         if started.joined {
             let progress = JoinProgress {
                 node_id: config.security.current().node_id().to_owned(),
@@ -104,6 +110,7 @@ impl Manager {
             "stall detector",
             async move { handle.detect_stalls().await },
         );
+
         slow_tasks.spawn("monitoring", |stop| {
             monitoring.serve(services.collector.clone(), stop)
         });
@@ -115,10 +122,8 @@ impl Manager {
             verify::verify_after_start(store.clone(), stop)
         });
 
-        let (nodes, own_id) = (
-            store.clone(),
-            config.security.current().node_id().to_owned(),
-        );
+        let nodes = store.clone();
+        let own_id = config.security.current().node_id().to_owned();
         let old_hosts = services.old_hosts.clone();
         let authorizer = Arc::new(
             Authorizer::new(config.security.clone(), removed_node_predicate(&store))
@@ -128,11 +133,13 @@ impl Manager {
                 })
                 .with_epoch(directory.epoch().id),
         );
+
         let host = services.collector.host.clone();
         let lookup = &services.admin.leader_lookup;
         let reader = DirectReader::new(services.control.clone(), lookup.clone());
         let proxy = Proxy::new(lookup.clone(), config.security.clone());
         let failure_rx = watch_failures(&config, &member, directory, started.fence, &mut tasks);
+
         let serving = |service| {
             let health = HealthService::with_liveness(services.admin.liveness.clone());
             health.set_serving(service, true);
@@ -141,9 +148,14 @@ impl Manager {
         let stop = tasks.stop_token();
         let control_routes = services.control_routes(&serving(health::CONTROL_API), &stop);
         let remote_routes = services.remote_routes(&serving(health::RAFT), &stop);
+
+        // The listeners differ only in their routes. All of them authorize each request, and
+        // forward it to the leader if necessary.
         let server_of = |routes: Routes| {
-            let (security, proxy) = (config.security.clone(), Some(proxy.clone()));
-            let (authorizer, raft_runtime) = (authorizer.clone(), config.raft_runtime.clone());
+            let security = config.security.clone();
+            let proxy = Some(proxy.clone());
+            let authorizer = authorizer.clone();
+            let raft_runtime = config.raft_runtime.clone();
             move |listener, stop| {
                 server::serve(
                     listener,
@@ -156,7 +168,9 @@ impl Manager {
                 )
             }
         };
-        let (serve_control, serve_remote) = (server_of(control_routes), server_of(remote_routes));
+        let serve_control = server_of(control_routes);
+        let serve_remote = server_of(remote_routes);
+
         if let Some(port) = EnginePort::new(&config, &store) {
             tasks.spawn("Engine's port", |stop| port.run(serve_remote.clone(), stop));
         }
@@ -164,6 +178,7 @@ impl Manager {
             serve_control(Listener::Control(control), stop)
         });
         tasks.spawn("remote port", |stop| serve_remote(config.remote, stop));
+
         let term_context = terms::LeaderTermContext {
             member: member.clone(),
             store: store.clone(),
@@ -246,6 +261,7 @@ impl Manager {
         let voters = status.members.iter().filter(|member| !member.learner);
         let stays_up = voters.map(|voter| voter.reachable && voter.raft_id != status.raft_id);
         let remaining = QuorumStatus::of(stays_up);
+
         if remaining.voters > 1 && !remaining.has_quorum() {
             tracing::warn!("stopping this manager loses the quorum ({remaining})");
         }
@@ -256,11 +272,15 @@ impl Manager {
     pub async fn stop(self) -> Result<(), ManagerError> {
         self.warn_if_quorum_lost();
         self.transfer_leadership().await;
+
         self.tasks.cancel();
         self.slow_tasks.cancel();
         drop(self.reader);
         self.proxy.end_streams();
         self.tasks.shutdown().await;
+
+        // Stop the member before waiting for the slow tasks, so that they cannot delay its last
+        // sync.
         let exit_status = self.member.stop().await;
         self.slow_tasks.shutdown().await;
         self.store.close();
@@ -275,6 +295,7 @@ fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, Manag
     if !config.autolock {
         return Ok(None);
     }
+
     let kek = config.security.key_file().kek();
     let key = kek.key().and_then(UnlockKey::from_bytes);
     let key = key.map_or_else(UnlockKey::generate, Ok);
@@ -304,6 +325,7 @@ fn watch_failures(
         state_dir: config.state_dir.clone(),
         stored: fence,
     };
+
     let (sender, receiver) = mpsc::channel(1);
     let member = member.clone();
     tasks.spawn_abortable("failure watch", async move {

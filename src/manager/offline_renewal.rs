@@ -5,8 +5,8 @@
 //! the node that owns the directory, and only if the store lists it as a manager. The node ID, data
 //! keys and unlock key do not change.
 //!
-//! The Docker Engine of the same host has expired too, and joining again would give the host a new
-//! node ID. It therefore gets a new certificate for the key that it has.
+//! The certificate of the Docker Engine on the same host has then expired too. Joining again would
+//! give the host a new node ID, so the Engine gets a new certificate for its existing key.
 
 use std::path::{Path, PathBuf};
 
@@ -79,8 +79,9 @@ impl InvalidEngineCertificate {
     }
 }
 
-/// Issues a new key and certificate to a stopped manager. If it is locked, `unlock_keys` must
-/// include its unlock key. Also renews `engine`, if that is its paired Engine. Performs blocking I/O.
+/// Issues a new key and certificate to a stopped manager. If the manager is locked, `unlock_keys`
+/// must include its unlock key. Also renews the certificate `engine`, if it belongs to the
+/// manager's paired Engine. Performs blocking I/O.
 pub fn renew_certificate(
     dir: &Path,
     engine: Option<InvalidEngineCertificate>,
@@ -101,6 +102,7 @@ pub fn renew_certificate(
             subject.node_id
         );
     }
+
     let stores = ReadOnlyStores::open(&dir, &node_key.ring()?, &RaftStoreOptions::default())?;
     let (node_id, cluster_id) = match subject {
         Some(subject) => (subject.node_id, subject.organization),
@@ -110,6 +112,7 @@ pub fn renew_certificate(
             (identity.node_id.clone(), identity.cluster_id.clone())
         }
     };
+
     let store = Store::open(stores.db?)?;
     let cluster = store.view(|view| view.get::<Cluster>(&cluster_id))?;
     let cluster =
@@ -123,6 +126,7 @@ pub fn renew_certificate(
         node.is_some_and(|node| node.role == NodeRole::Manager as i32),
         "node {node_id} was demoted or removed; join with an empty state directory and a join token"
     );
+
     let cluster = Cluster::clone(&cluster);
     let root = cluster.root_ca.unwrap_or_default();
     let config = cluster.spec.and_then(|spec| spec.ca_config);
@@ -130,6 +134,7 @@ pub fn renew_certificate(
     let lifetime = to_std_or_zero(lifetime.as_ref());
     let signer = load_local_signer(&root, passphrases, lifetime, clock.now())
         .context("cannot use the stored root CA")?;
+
     let key = PrivateKey::generate()?;
     let names = NodeNames {
         node_id: &node_id,
@@ -145,6 +150,7 @@ pub fn renew_certificate(
     })?;
     let verified = signer.verify(&issued, clock.now())?;
     let leaf = verified.leaf();
+
     // Save the root certificate first, in case the node's file predates a root CA rotation.
     tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;
@@ -153,6 +159,7 @@ pub fn renew_certificate(
             .renew(&signer, &cluster.id, clock)
             .context("renewed the manager's certificate, but not that of its Docker Engine")?;
     }
+
     Ok(Renewal {
         includes_engine: engine.is_some(),
         before: old.map(|old| (old.not_before, old.not_after)),

@@ -23,7 +23,9 @@ const PEER_ADDRS_MAX: usize = 64;
 
 enum Response {
     Report(PeerReport),
+    /// A manager that is forcing a recovery too.
     Rival(PeerReport),
+    /// A manager that runs, but whose log is unknown, such as a locked manager or a Docker Engine.
     Opaque(OpaquePeer),
 }
 
@@ -37,6 +39,7 @@ pub(crate) async fn probe_all(
     let probes = addrs
         .iter()
         .map(|addr| async move { Some((addr.clone(), probe(security, hello, addr).await?)) });
+
     let mut responses = Responses::default();
     for (addr, response) in collect_within(timeout, probes.collect()).await {
         match response {
@@ -68,11 +71,13 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     if addr.is_empty() {
         return None;
     }
+
     let mut client = match connect_manager(security, addr).await {
         Ok(channel) => PeerClient::new(channel),
         Err(error) if error.is_refused() => return None,
         Err(_) => return probe_unverified(security, addr).await,
     };
+
     let peer = match client
         .capabilities(hello.request(CapabilitiesRequest::default()))
         .await
@@ -93,6 +98,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
             }));
         }
     };
+
     // An old address may lead back to this process.
     if peer.instance == handshake::instance_id() {
         return None;
@@ -109,6 +115,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     if peer.last_index == 0 {
         return None;
     }
+
     Some(Response::Report(PeerReport {
         addr: addr.to_owned(),
         epoch: peer.epoch.unwrap_or_default(),
@@ -129,9 +136,9 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     }))
 }
 
-/// Checks whether a manager runs at an address where mutual TLS has failed: one that says why it
-/// does not serve, or one whose certificate names this cluster. The address may also have been
-/// reused by another cluster or program.
+/// Checks whether a manager runs at an address where mutual TLS has failed. The address may have
+/// been reused by another cluster or program. So the peer counts as a manager only if it sends a
+/// reason for not serving, such as being locked, or if its certificate names this cluster.
 async fn probe_unverified(security: &SecurityConfig, addr: &str) -> Option<Response> {
     let subject = match claimed_subject(addr).await {
         Ok(subject) => subject,
@@ -142,6 +149,7 @@ async fn probe_unverified(security: &SecurityConfig, addr: &str) -> Option<Respo
             }));
         }
     };
+
     let is_own_cluster = subject.organization == security.current().cluster_id();
     is_own_cluster.then_some(Response::Opaque(OpaquePeer::Untrusted))
 }

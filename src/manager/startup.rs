@@ -93,25 +93,34 @@ pub(crate) async fn start_member(
     for path in quarantine::foreign_entries(&config.state_dir) {
         tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
     }
+
     let opening = request.map(|_| announce_recovery(config, 0, LogEnd::default()));
-    let mut stubs = Vec::from_iter(opening.transpose()?);
+    let mut stubs: Vec<InterimServer> = opening.transpose()?.into_iter().collect();
     let started = async {
         let data = match open(config).await {
             Err(error) if !error.is_corruption() => return Err(error),
             data => data,
         };
         let condition = describe_data(config, &data)?;
+
+        // Now that the end of the log is known, replace the announcement. The new server starts
+        // before the old one stops, so that a probing peer always gets an answer.
         let opening = stubs.pop();
         if let (Some(_), RaftData::Intact(LocalLog { raft_id, last, .. })) = (request, condition) {
-            let (term, index) = (last.term, last.index);
-            stubs.push(announce_recovery(config, raft_id, LogEnd { term, index })?);
+            let end = LogEnd {
+                term: last.term,
+                index: last.index,
+            };
+            stubs.push(announce_recovery(config, raft_id, end)?);
         }
         if let Some(stub) = opening {
             stub.stop().await;
         }
+
         choose_and_start(config, request, data, condition).await
     }
     .await;
+
     for stub in stubs {
         stub.stop().await;
     }
@@ -152,6 +161,7 @@ async fn choose_and_start(
     let members = data.as_ref().map(|data| data.members.clone());
     let members = members.unwrap_or_default();
     let pending_join = Marker::JoinPending.read(dir)?;
+
     // Verify the database before probing. Verification reads everything, and if it came second, the
     // other managers could return and elect a leader after we had found them lost.
     let (data, preview) = match (data, request, condition) {
@@ -166,15 +176,16 @@ async fn choose_and_start(
         }
         (data, ..) => (data, Err(ManagerError::from(StartError::NothingToRecover))),
     };
+
     let (mode, mut peers) =
         match choose_mode(config, request, condition, &members, pending_join).await {
             Ok(choice) => choice,
             Err(refusal) => {
                 // Prefer the error from opening the data, which names the corrupt file.
-                let corruption = data
-                    .err()
-                    .filter(|_| matches!(refusal, StartError::Corrupt { .. }));
-                let error = corruption.unwrap_or_else(|| refusal.clone().into());
+                let error: ManagerError = match (data, &refusal) {
+                    (Err(corruption), StartError::Corrupt { .. }) => corruption,
+                    _ => refusal.clone().into(),
+                };
                 return Err(match refusal.remedy() {
                     Some(remedy) => error.advise(remedy, dir.path()),
                     None => error,
@@ -183,6 +194,7 @@ async fn choose_and_start(
         };
     tracing::info!(?mode, "starting raft member");
     let is_forced = matches!(mode, StartMode::Force { .. });
+
     // A forced recovery removes the log's own mark of a restore. If we crashed between that and the
     // commit of the pause, the next start would otherwise serve the old state.
     match condition {
@@ -193,6 +205,7 @@ async fn choose_and_start(
         RaftData::Empty => Marker::PausePending.clear(dir)?,
         RaftData::Intact(_) | RaftData::Corrupt => {}
     }
+
     let data = match &mode {
         StartMode::Bootstrap => bootstrap(config, data?)?,
         StartMode::Join(addr) => join(config, data?, addr.as_deref()).await?,
@@ -201,6 +214,7 @@ async fn choose_and_start(
         }
         StartMode::Resume | StartMode::Wait => data?,
     };
+
     if mode != StartMode::Resume {
         // The fence keeps a member of an abandoned epoch out of elections. This manager has just
         // become a new member, so the stored fence and the probes concern its former identity. Drop
@@ -208,6 +222,7 @@ async fn choose_and_start(
         Marker::Fence.clear(dir)?;
         peers.clear();
     }
+
     // The marker keeps a flag that was left in the unit from acting at every restart. If we crash
     // before writing it, the next start repeats `--force-new-cluster`. That is safe: the new
     // cluster has accepted no writes.
@@ -222,8 +237,11 @@ async fn choose_and_start(
     if mode != StartMode::Bootstrap {
         log_ignored_bootstrap_flags(config);
     }
+
     ballast::reserve(dir.path());
     let mut started = launch(config, data, &peers).await?;
+
+    // After a power cut or a forced recovery, give the nodes extra time before they count as down.
     if let (StartMode::Resume, RaftData::Intact(log)) = (&mode, condition) {
         let found_no_leader = !peers.iter().any(|peer| peer.has_leader(&log));
         started.cold_start = found_no_leader.then(ColdStart::default);
@@ -235,6 +253,7 @@ async fn choose_and_start(
         started.cold_start = Some(ColdStart::after_recovery(lost.collect()));
         await_leadership(&started.member).await?;
     }
+
     if let Some(text) = Marker::PausePending.read(dir)? {
         let node_id = config.security.current().node_id().to_owned();
         pause(&started.member, &started.store, &node_id).await?;
@@ -242,8 +261,12 @@ async fn choose_and_start(
             hold_pause(&started.store, backup_unix_s).await?;
         }
         Marker::PausePending.clear(dir)?;
-        // Nodes that knew only one manager find it at once, so those that stay silent are dead.
-        if matches!(condition, RaftData::Intact(log) if may_be_outdated(&log, request) && log.other_members == 0)
+
+        // If this was the only manager, the nodes have no lost managers to dial first. They need no
+        // extra time, so a node that stays silent is down.
+        if let RaftData::Intact(log) = condition
+            && may_be_outdated(&log, request)
+            && log.other_members == 0
         {
             started.cold_start = None;
         }
@@ -255,7 +278,8 @@ async fn choose_and_start(
 ///
 /// A group of one cannot have lost its quorum. An operator who starts it with `--force-new-cluster`
 /// has probably put back a copy of the state directory, as is the practice with Docker. The same
-/// request to a running manager causes no pause, because the nodes have been given its state already.
+/// request to a running manager causes no pause, because the nodes have been given its state
+/// already.
 fn may_be_outdated(log: &LocalLog, request: Option<RecoveryRequest>) -> bool {
     log.restored || (request == Some(RecoveryRequest::Flag) && log.other_members == 0)
 }
@@ -264,6 +288,7 @@ fn may_be_outdated(log: &LocalLog, request: Option<RecoveryRequest>) -> bool {
 async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), ManagerError> {
     await_leadership(member).await?;
     fail::fail_point!("manager::pause");
+
     let failure = |cause| ManagerError::Ended("pausing the restored cluster", cause);
     let node = store.view(|view| view.get::<Node>(node_id));
     let node = node.map_err(|error| failure(error.to_string()))?;
@@ -272,6 +297,7 @@ async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), Mana
         .await
         .map_err(|error| failure(error.to_string()))?
         .map_err(|error| failure(error.to_string()))?;
+
     tracing::warn!(
         remedy = "swarmctl cluster resume",
         "restored cluster is paused"
@@ -316,6 +342,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
         cluster_id: Some(credentials.cluster_id().to_owned()),
         ..Default::default()
     };
+
     blocking(move || {
         quarantine::resume(&dir)?;
         let RaftStores { db, log, .. } = RaftStores::open(&dir, &ring, &options)?;
@@ -325,6 +352,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
         {
             return Err(ManagerError::DataOfOtherNode(owner.node_id.clone()));
         }
+
         verify::verify_after_abort(&dir, &db)?;
         let store = Store::open(db)?;
         let members = members_at_end(&log, &store.membership(), store.applied())?;
@@ -351,12 +379,14 @@ fn describe_data(
     else {
         return Ok(RaftData::Corrupt);
     };
+
     // Ask the log too. The store is not synced at each write, so after a power cut it may be empty
     // although the log has committed entries. Such a manager must resume, not create a cluster.
     let committed = log.hard_state().commit.max(store.applied());
     let Some(identity) = log.identity().filter(|_| committed > 0) else {
         return Ok(RaftData::Empty);
     };
+
     let advertise = config.advertise.to_string();
     let others = members
         .iter()
@@ -391,12 +421,14 @@ async fn choose_mode(
     if is_local(config.advertise.ip()) {
         addrs.remove(&config.advertise.to_string());
     }
+
     let has_moved = matches!(data, RaftData::Intact(log) if log.new_address);
     let timeout = if request.is_none() && !has_moved {
         PROBE_TIMEOUT
     } else {
         RECOVERY_PROBE_TIMEOUT
     };
+
     let is_member = |addr: &str| members.iter().any(|member| member.addr == addr);
     let start = Instant::now();
     loop {
@@ -406,6 +438,7 @@ async fn choose_mode(
         // members' addresses, or an Engine with two addresses would count twice towards the quorum.
         let opaque = &mut responses.opaque;
         opaque.retain(|addr, peer| *peer != OpaquePeer::Engine || is_member(addr));
+
         let facts = StartFacts {
             request,
             data,
@@ -439,6 +472,7 @@ fn bootstrap(config: &ManagerConfig, mut data: OpenData) -> Result<OpenData, Man
         credentials.cluster_id(),
         &addr,
     )?;
+
     // If we crash before this write, the next start resumes in epoch 0. That is safe: an epoch only
     // has to differ from the later epochs of the same cluster.
     data.log.set_epoch(&Epoch::new(new_epoch_id()))?;
@@ -461,6 +495,7 @@ async fn join(
         .identity()
         .map_or_else(raft::new_raft_id, |own| own.raft_id);
     store_raft_id(config, &mut data.log, raft_id)?;
+
     let mut managers = addr.map_or_else(|| config.managers.clone(), |addr| vec![addr.to_owned()]);
     managers.retain(|addr| *addr != config.advertise.to_string());
     let was_admitted = data.log.marker(ADMITTED_MARKER)?.is_some();
@@ -473,6 +508,7 @@ async fn join(
         log: Some(&mut data.log),
         stop: &config.stop,
     };
+
     let rounds = if was_admitted { 1 } else { join::ROUNDS_MAX };
     let admission = match join::join(joiner, &managers, rounds).await {
         // In an earlier start, a group with Engines admitted this manager as a voter. If that made
@@ -484,6 +520,7 @@ async fn join(
         admission => admission?,
     };
     fail::fail_point!("join::responded");
+
     let id_or_epoch_changed =
         admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
     if id_or_epoch_changed && data.log.last_index() > 0 {
@@ -510,6 +547,7 @@ async fn store_admission(
     store_raft_id(config, &mut data.log, admission.raft_id)?;
     data.log.set_epoch(&admission.epoch)?;
     config.security.set_epoch(Some(admission.epoch.id));
+
     if config.allow_engine_managers {
         let members = admission.members.iter();
         let addrs: BTreeMap<_, _> = members.map(|peer| (peer.raft_id, &peer.addr)).collect();
@@ -517,9 +555,11 @@ async fn store_admission(
         data.log.set_marker(ADMITTED_MARKER, Some(&json))?;
     }
     fail::fail_point!("join::admitted");
+
     if !admission.is_needed_for_quorum {
         join::adopt_unlock_key(&config.security, &admission).await?;
     }
+
     tracing::info!(
         raft_id = format!("{:x}", admission.raft_id),
         members = admission.members.len(),
@@ -543,6 +583,7 @@ fn store_raft_id(
         credentials.cluster_id(),
         &addr,
     );
+
     match log.identity() {
         None => log.claim(identity, &Default::default(), &[])?,
         Some(stored) if stored.raft_id != raft_id => log.set_identity(identity)?,
@@ -562,12 +603,14 @@ async fn force_new_cluster(
     if detached {
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
+
     let addr = config.advertise.to_string();
     blocking(move || {
         fail::fail_point!("manager::force");
         for line in preview.to_string().lines() {
             tracing::info!("{line}");
         }
+
         preview.plan.execute(&mut data.log, &addr, detached)?;
         tracing::warn!("forced a new cluster");
         data.members.clear();
@@ -595,10 +638,12 @@ async fn launch(
         config.advertise.to_string(),
     ));
     config.security.set_epoch(Some(directory.epoch().id));
+
     // Engines do not announce their address, so start with the listed ones.
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);
     }
+
     // A joiner that restarts while it catches up has only the beginning of the log, which may list
     // neither the joiner nor today's leader. To answer that leader, use the addresses that were
     // saved at the admission.
@@ -610,10 +655,12 @@ async fn launch(
             directory.record_address(peer, &addr);
         }
     }
+
     let mut stored =
         StoredFence::load(config.state_dir.clone(), directory.epoch().clone(), raft_id);
     stored.fence.observe(false, peers);
     stored.save().await;
+
     let joined = Marker::JoinPending.is_set(&config.state_dir)?;
     let incoming = Arc::new(Incoming::new(config.state_dir.clone(), store.clone()));
     let mut raft_config = raft::Config::new(raft_id, config.state_dir.path().to_owned());
@@ -641,6 +688,7 @@ async fn launch(
     let member =
         blocking(move || raft::start(raft_config, log, machine, Box::new(transport))).await?;
     attach.attach(&member);
+
     Ok(StartedMember {
         member,
         store,
@@ -660,6 +708,7 @@ async fn await_leadership(member: &Handle) -> Result<(), ManagerError> {
         end = member.ended() => end?,
         () = tokio::time::sleep(LEADER_TIMEOUT) => {}
     }
+
     Err(ManagerError::Ended(
         "forced recovery",
         "member did not become leader".to_owned(),

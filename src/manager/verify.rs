@@ -85,12 +85,15 @@ pub(super) fn verify_after_abort(dir: &StateDir, db: &Db) -> Result<(), OpenErro
 
 /// Returns the callback that verifies the files of the manager that runs on `store`.
 pub(super) fn verifier(config: &ManagerConfig, store: Store) -> Arc<Verify> {
-    let (dir, key_file) = (config.state_dir.clone(), config.security.key_file().clone());
+    let dir = config.state_dir.clone();
+    let key_file = config.security.key_file().clone();
     Arc::new(move |scope| {
         verify_key_file(&key_file, &store)?;
+
         let applied = store.applied();
         let verified = store.db().flush_and_verify();
         verified.map_err(|error| error.to_string())?;
+
         verify_with_retries(&store, || {
             let ring = key_file.deks().ring();
             let ring = ring.map_err(|error| OpenError::Other(error.to_string()))?;
@@ -121,6 +124,7 @@ fn verify_with_retries(
         errors.push((error.kind(), error.to_string()));
         std::thread::sleep(OPEN_BACKOFF);
     }
+
     errors.dedup();
     if let [(FailureKind::Corruption, reason)] = &errors[..] {
         store.db().record_corruption(reason);
@@ -141,6 +145,7 @@ fn open_read_only(
         let reason = format!("the database files end at entry {applied} instead of {flushed}");
         return Err(OpenError::Other(reason));
     }
+
     match (scope, stores.log) {
         (VerifyScope::StateMachine, _) => Ok(()),
         // `status` repeats this error, but as corruption.

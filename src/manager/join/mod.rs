@@ -152,6 +152,7 @@ impl JoinGroupError {
         {
             return JoinGroupError::NoQuorum(address);
         }
+
         let status = Box::new(status);
         JoinGroupError::Refused { address, status }
     }
@@ -200,7 +201,8 @@ pub(crate) async fn join(
     JoinStage::RaftJoin.begin();
 
     let (vote_tx, votes) = mpsc::channel(1);
-    let (security, capabilities) = (joiner.security, joiner.capabilities);
+    let security = joiner.security;
+    let capabilities = joiner.capabilities;
     let client = JoinClient {
         security,
         advertise: joiner.advertise,
@@ -210,6 +212,7 @@ pub(crate) async fn join(
         allow_engine_managers: joiner.allow_engine_managers,
     };
     let stub = start_stub(joiner.remote, security, capabilities, Some(vote_tx))?;
+
     let request = async {
         let result = try_each(managers, rounds, |address| client.request(address)).await;
         if result.as_ref().is_err_and(|error| !error.is_permanent())
@@ -220,11 +223,13 @@ pub(crate) async fn join(
         }
         result
     };
+
     let result = tokio::select! {
         () = joiner.stop.cancelled() => Err(JoinGroupError::Stopped),
         Some(admission) = client.admission_by_vote(votes) => Ok(admission),
         result = request => result,
     };
+
     stub.stop().await;
     result
 }
@@ -246,15 +251,18 @@ pub(crate) async fn update_address(
         log: None,
         allow_engine_managers: true,
     };
+
     let mut leadership = member.leadership();
     loop {
         let is_leader = leadership.borrow_and_update().term().is_some();
         let members = member.configuration();
+
         // A joiner is not listed until it has applied the entry that adds it.
         let own = members.member(member.raft_id());
         if own.is_some_and(|own| own.addr == addr) {
             return Ok(());
         }
+
         let others: Vec<String> = members
             .members()
             .filter(|other| other.raft_id != member.raft_id())
@@ -264,6 +272,7 @@ pub(crate) async fn update_address(
                     .unwrap_or_else(|| other.addr.clone())
             })
             .collect();
+
         let attempt = async {
             if let Some(own) = own
                 && (is_leader || !others.is_empty())
@@ -283,15 +292,18 @@ pub(crate) async fn update_address(
                         .await
                         .map(drop)
                 };
+
                 match result {
                     Err(error) if error.is_permanent() => return Err(error),
                     Err(error) => tracing::warn!(%error, "address update failed"),
                     Ok(()) => {}
                 }
             }
+
             tokio::time::sleep(RETRY_DELAY).await;
             Ok(())
         };
+
         // Start over when leadership changes. If this member has become the leader, the peers would
         // forward the pending request to this member's old address.
         tokio::select! {
@@ -312,18 +324,21 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
         if round > 0 {
             tokio::time::sleep(RETRY_DELAY).await;
         }
+
         for address in managers {
             match request(address).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.is_permanent() => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, round, "join attempt failed");
-                    // A response explains more than a failure to connect.
-                    if matches!(
+
+                    // Report a manager's refusal in preference to a later failure to connect,
+                    // because the refusal tells the operator more.
+                    let has_response = !matches!(
                         last_error,
                         JoinGroupError::NoManager | JoinGroupError::Connect(_)
-                    ) || !matches!(error, JoinGroupError::Connect(_))
-                    {
+                    );
+                    if !has_response || !matches!(error, JoinGroupError::Connect(_)) {
                         last_error = error;
                     }
                 }
@@ -354,12 +369,12 @@ struct JoinClient<'a> {
 }
 
 impl JoinClient<'_> {
-    /// Returns whether the `offered` raft ID is safe. `unsafe_id` is one that the group lists for an
-    /// earlier log of this node.
+    /// Returns whether the `offered` raft ID is safe. `unsafe_id` is one that the group lists for
+    /// an earlier log of this node.
     ///
-    /// An Engine leader ignores the requested ID, and gives a known node its old ID even if the node
-    /// has lost the log that went with it. The joiner could then vote twice in a term, or elect a
-    /// leader that lacks entries which it has acknowledged.
+    /// An Engine leader ignores the requested ID, and gives a known node its old ID even if the
+    /// node has lost the log that went with it. The joiner could then vote twice in a term, or
+    /// elect a leader that lacks entries which it has acknowledged.
     fn accepts_id(&self, offered: u64, unsafe_id: Option<u64>) -> bool {
         offered == self.raft_id || unsafe_id != Some(offered)
     }
@@ -428,6 +443,7 @@ impl JoinClient<'_> {
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
             .map_err(|status| JoinGroupError::from_response(address, status))?;
+
         let address = address.to_owned();
         match &peer {
             None if !self.allow_engine_managers => Err(JoinGroupError::EngineManager(address)),
@@ -464,13 +480,15 @@ impl JoinClient<'_> {
         let members = list_members(channel.clone()).await.map_err(refused)?;
         let own_id = own_raft_id(self.security, &members);
         let is_issued_for_this_log = self.marker(UNLISTED_MARKER)?.is_some();
-        let unsafe_id = own_id.filter(|_| !is_issued_for_this_log);
+        let unsafe_id = if is_issued_for_this_log { None } else { own_id };
         let can_reuse_id = own_id.is_some_and(|id| self.accepts_id(id, unsafe_id));
+
         // An Engine leader admits any node with a manager certificate, and would keep it as a voter
         // after it has become a worker.
         if !can_reuse_id && is_demoted(self.security, channel).await.map_err(refused)? {
             return Err(JoinGroupError::Demoted);
         }
+
         match own_id {
             None => self.mark_unlisted(&members, via_engine)?,
             // A sole Engine that has made this node a voter has no quorum to answer `Join` again.
@@ -495,6 +513,7 @@ impl JoinClient<'_> {
     async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status| JoinGroupError::from_response(address, status);
+
         // SwarmKit's join response has no field for the epoch, so it is fetched separately.
         let peer = self.check_manager(address, &channel).await?;
         let is_engine = peer.is_none();
@@ -503,6 +522,7 @@ impl JoinClient<'_> {
                 .as_ref()
                 .is_some_and(|peer| peer.allows_engine_managers);
         let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
+
         let mut unsafe_id = None;
         if may_have_engines && self.hello.is_none() {
             match self.check_mixed_group(address, &channel, is_engine).await? {
@@ -516,6 +536,7 @@ impl JoinClient<'_> {
             // The request may be forwarded, so the leader checks the epoch again.
             hello.get_or_insert_default().epoch = epoch.id;
         }
+
         let message = JoinRequest {
             addr: self.advertise.to_string(),
         };
@@ -524,6 +545,7 @@ impl JoinClient<'_> {
             None => Request::new(message),
         };
         request.set_timeout(JOIN_TIMEOUT);
+
         let mut client =
             RaftMembershipClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let response = client.join(request).await.map_err(refused)?.into_inner();
@@ -533,12 +555,15 @@ impl JoinClient<'_> {
         if !self.accepts_id(response.raft_id, unsafe_id) {
             return Err(JoinGroupError::OldRaftId);
         }
+
+        // A Docker Engine reports no epoch, but another member of its group may.
         let epoch = match epoch {
             Some(epoch) => epoch,
             None => epoch_of_any(self.security, &response.members)
                 .await
                 .unwrap_or_default(),
         };
+
         Ok(Admission {
             raft_id: response.raft_id,
             members: response.members,
@@ -554,6 +579,7 @@ async fn is_demoted(security: &SecurityConfig, channel: &Channel) -> Result<bool
     let node_id = security.current().node_id().to_owned();
     let mut request = Request::new(GetNodeRequest { node_id });
     request.set_timeout(JOIN_TIMEOUT);
+
     let node = match ControlClient::new(channel.clone()).get_node(request).await {
         Err(status) if status.code() == tonic::Code::NotFound => None,
         response => response?.into_inner().node,
@@ -578,6 +604,7 @@ async fn list_members(channel: Channel) -> Result<Vec<RaftMember>, Status> {
     let mut request = Request::new(ListNodesRequest { filters });
     request.set_timeout(JOIN_TIMEOUT);
     let response = ControlClient::new(channel).list_nodes(request).await?;
+
     let members = response.into_inner().nodes.into_iter().filter_map(|node| {
         let ManagerStatus { raft_id, addr, .. } = node.manager_status?;
         Some(RaftMember {
@@ -618,6 +645,7 @@ pub(super) fn start_stub(
             .add_service(peer.server())
             .add_service(raft)
     };
+
     let listener = remote.duplicate()?;
     Ok(InterimServer::start(listener, security.clone(), routes))
 }
@@ -671,10 +699,12 @@ pub(super) async fn adopt_unlock_key(
             managers.push(member.addr.clone());
         }
     }
+
     let kek = try_each(&managers, ROUNDS_MAX, |address| {
         request_unlock_key(security, address)
     })
     .await?;
+
     let keys = security.key_file().clone();
     Ok(blocking(move || keys.adopt_kek(kek)).await?)
 }

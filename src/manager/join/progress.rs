@@ -35,10 +35,12 @@ impl JoinProgress {
     pub(crate) async fn run(self) {
         self.log_stage(JoinStage::Snapshot, JoinProgress::is_member)
             .await;
+
         let dir = self.state_dir.clone();
         if let Err(error) = blocking(move || Marker::JoinPending.clear(&dir)).await {
             tracing::warn!(%error, "cannot record the end of the join");
         }
+
         JoinStage::Promotion.begin();
         self.log_stage(JoinStage::Promotion, JoinProgress::is_ready_manager)
             .await;
@@ -47,12 +49,15 @@ impl JoinProgress {
 
     async fn log_stage(&self, stage: JoinStage, is_done: impl Fn(&JoinProgress) -> bool) {
         let progress = || (self.incoming.progress(), self.store.applied());
-        let (mut last_progress, mut last_logged) = (progress(), Instant::now());
+        let mut last_progress = progress();
+        let mut last_logged = Instant::now();
+
         while !is_done(self) {
             tokio::time::sleep(POLL_INTERVAL).await;
             if last_logged.elapsed() < LOG_INTERVAL {
                 continue;
             }
+
             let current = progress();
             if current == last_progress {
                 tracing::error!(
@@ -65,7 +70,8 @@ impl JoinProgress {
             } else {
                 tracing::info!("joining, stage {stage}: in progress")
             }
-            (last_progress, last_logged) = (current, Instant::now());
+            last_progress = current;
+            last_logged = Instant::now();
         }
     }
 

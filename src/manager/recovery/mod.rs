@@ -52,7 +52,10 @@ impl Host {
         match engine.or(manager) {
             Some(node) => Host {
                 node_id: node.id.clone(),
-                hostname: node.description.as_ref().map(|it| it.hostname.clone()),
+                hostname: node
+                    .description
+                    .as_ref()
+                    .map(|description| description.hostname.clone()),
             },
             None => Host {
                 node_id: manager_id.to_owned(),
@@ -100,11 +103,14 @@ impl Preview {
 
         let members = plan.members.iter();
         let others = members.filter(|member| member.node_id != plan.identity.node_id);
+
+        // The files of a restored backup are new, but its identity has the time of the backup.
         let last_write = if log.marker(RESTORED_MARKER)?.is_some() {
             SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(plan.identity.created_unix_s))
         } else {
             last_write(dir)
         };
+
         let fence = stored_fence::read(dir, plan.identity.raft_id);
         Ok(Preview {
             node_id: Host::of(store, &plan.identity.node_id).node_id,
@@ -130,6 +136,7 @@ impl fmt::Display for Preview {
             write!(f, ", written about {age} ago")?;
         }
         writeln!(f)?;
+
         if let Some(addr) = &self.fenced_by {
             writeln!(
                 f,
@@ -144,12 +151,14 @@ impl fmt::Display for Preview {
                  the difference, which may undo a deploy, so check the services afterwards."
             )?;
         }
+
         if let count @ 1.. = self.plan.uncertain_entries {
             writeln!(f, "Entries of unknown outcome, which are kept: {count}")?;
         }
         let objects = self.objects.iter().filter(|(_, count)| *count > 0);
         let objects = objects.map(|(table, count)| format!("{} {count}", table.name()));
-        writeln!(f, "Objects: {}", Vec::from_iter(objects).join(", "))?;
+        writeln!(f, "Objects: {}", objects.collect::<Vec<_>>().join(", "))?;
+
         if self.members_to_remove.is_empty() {
             return Ok(());
         }

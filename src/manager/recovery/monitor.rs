@@ -52,8 +52,12 @@ impl PeerMonitor {
         self.directory.set_split_brain(self.other_epoch_peers(&[]));
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
         let mut reported_addrs = Vec::new();
-        let (mut last_index, mut changed_in_round) = (0, 0);
+        let mut last_index = 0;
+        let mut changed_in_round = 0;
+
         loop {
+            // Keep the time of the last write current. In a split brain, the operator sees that
+            // time for both sides.
             let index = self.member.status().last;
             if std::mem::replace(&mut last_index, index) != index {
                 changed_in_round = round;
@@ -64,12 +68,15 @@ impl PeerMonitor {
                 let written = written.map(|at| time::from_system(at).seconds);
                 self.directory.set_last_write_unix_s(written);
             }
+
             let targets = self.targets(round, std::mem::take(&mut reported_addrs));
             let hello = self.directory.hello();
             let Responses { peers, opaque, .. } =
                 probe_all(&self.security, hello, &targets, PROBE_TIMEOUT).await;
             // Opaque peers are running managers whose logs cannot be compared with ours.
             self.directory.set_opaque_peers(opaque);
+
+            // Only managers of this epoch are trusted to report addresses and removals.
             let epoch = self.directory.epoch().id;
             for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {
                 if peer.removal == Removal::Member {
@@ -78,6 +85,7 @@ impl PeerMonitor {
                 self.directory.record_address(peer.raft_id, &peer.addr);
                 reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
+
             let fence = &mut self.stored.fence;
             fence.observe(has_leader(&self.member.status()), &peers);
             if fence.is_leaderless()
@@ -87,6 +95,7 @@ impl PeerMonitor {
             }
             self.member.set_fenced(fence.record().is_raised());
             self.stored.save().await;
+
             self.update_alarm(&peers, round);
             round += 1;
             sleep_aligned(INTERVAL).await;
@@ -97,6 +106,8 @@ impl PeerMonitor {
     fn targets(&self, round: u64, reported_addrs: Vec<String>) -> BTreeSet<String> {
         let status = self.member.status();
         let has_leader = has_leader(&status);
+
+        // Probe the managers that are known to be in other epochs, or whose logs are unknown.
         let mut targets = self.directory.take_other_epoch_addrs();
         targets.extend(
             self.directory
@@ -105,6 +116,7 @@ impl PeerMonitor {
                 .map(|peer| peer.addr),
         );
         targets.extend(self.directory.opaque_peers().into_keys());
+
         if round.is_multiple_of(FORMER_MEMBER_ROUNDS) {
             let former = &self.directory.epoch().former_members;
             targets.extend(former.iter().map(|member| member.addr.clone()));
@@ -112,6 +124,7 @@ impl PeerMonitor {
         if !has_leader {
             targets.extend(self.managers.iter().cloned().chain(reported_addrs));
         }
+
         for member in &status.members {
             if member.reachable && has_leader {
                 targets.remove(&member.addr);
@@ -119,11 +132,13 @@ impl PeerMonitor {
                 targets.insert(member.addr.clone());
             }
         }
+
         targets.remove(&self.directory.hello().addr);
         targets
     }
 
-    /// Describes the managers in other epochs. A fence names its successor even while that is down.
+    /// Describes the managers in other epochs. The recovered manager that caused a stored fence is
+    /// listed even while it is unreachable.
     fn other_epoch_peers(&self, peers: &[PeerReport]) -> Vec<SplitBrainPeer> {
         let fence = &self.stored.fence;
         let own = self.directory.epoch();
@@ -131,8 +146,10 @@ impl PeerMonitor {
             .iter()
             .filter(|peer| peer.epoch.id != own.id)
             .collect();
-        // The first one is the manager to rejoin through.
+        // Put the best manager to rejoin through first: one that has a leader, in a successor
+        // epoch.
         others.sort_by_key(|peer| (peer.leader.is_none(), !peer.epoch.succeeds(own.id)));
+
         let is_led = |epoch: u64| {
             let mut members = peers.iter().filter(|peer| peer.epoch.id == epoch);
             members.any(|peer| peer.leader.is_some())
@@ -141,6 +158,7 @@ impl PeerMonitor {
             epoch: own,
             has_leader: !fence.is_leaderless() || is_led(own.id),
         };
+
         let describe = |peer: &PeerReport| {
             let side = Side {
                 epoch: &peer.epoch,
@@ -162,7 +180,8 @@ impl PeerMonitor {
             }
             described
         };
-        let mut others = Vec::from_iter(others.into_iter().map(describe));
+        let mut others: Vec<SplitBrainPeer> = others.into_iter().map(describe).collect();
+
         if let Some(successor) = fence.record().successor()
             && others.iter().all(|peer| peer.epoch != successor.epoch)
         {
@@ -184,6 +203,7 @@ impl PeerMonitor {
         let other_epoch_peers = self.other_epoch_peers(peers);
         let previous = self.directory.split_brain();
         let can_rejoin = other_epoch_peers.iter().all(|peer| !peer.is_same_node);
+
         for peer in &other_epoch_peers {
             let is_new = previous.iter().all(|known| known.addr != peer.addr);
             if is_new || round.is_multiple_of(ALARM_LOG_ROUNDS) {
@@ -203,6 +223,7 @@ impl PeerMonitor {
                 );
             }
         }
+
         if other_epoch_peers.is_empty() && !previous.is_empty() {
             tracing::info!("split-brain alarm cleared");
         }

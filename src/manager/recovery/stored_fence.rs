@@ -30,7 +30,9 @@ impl StoredFence {
         if *self.fence.record() == self.stored {
             return;
         }
-        let (dir, record) = (self.dir.clone(), self.fence.record().clone());
+
+        let dir = self.dir.clone();
+        let record = self.fence.record().clone();
         let was_raised = self.stored.is_raised();
         match blocking(move || write(&dir, &record, was_raised).map(|()| record)).await {
             Ok(record) => self.stored = record,
@@ -47,7 +49,9 @@ pub(super) fn read(dir: &StateDir, raft_id: u64) -> FenceRecord {
 
 fn write(dir: &StateDir, record: &FenceRecord, was_raised: bool) -> Result<(), StateDirError> {
     let result = Marker::Fence.set(dir, &record.encode());
-    // A full disk can still hold the essential fact: an empty file is a fence, and no file is none.
+
+    // If the disk is too full for the record, still store whether the member is fenced. An empty
+    // file means that it is, and needs no data block.
     if result.is_err() && record.is_raised() != was_raised {
         if record.is_raised() {
             Marker::Fence.set(dir, "")?;
