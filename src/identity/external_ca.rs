@@ -181,6 +181,7 @@ impl ExternalCa {
         let stream = TcpStream::connect((address.host.as_str(), address.port))
             .await
             .map_err(|error| ExternalErrorKind::Connect(error.to_string()))?;
+
         TlsConnector::from(self.tls.clone())
             .connect(name, stream)
             .await
@@ -190,6 +191,7 @@ impl ExternalCa {
     async fn post(&self, url: &str, body: Bytes) -> Result<Vec<u8>, ExternalErrorKind> {
         let address = Address::parse(url)?;
         let stream = self.connect(&address).await?;
+
         let http_error = |error: hyper::Error| match tls_error(&error) {
             // With TLS 1.3, the rejection of a client certificate arrives after the handshake.
             Some(alert) => ExternalErrorKind::Handshake(alert.to_string()),
@@ -199,6 +201,7 @@ impl ExternalCa {
             .await
             .map_err(http_error)?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+
         let request = Request::builder()
             .method(Method::POST)
             .uri(address.path)
@@ -206,9 +209,11 @@ impl ExternalCa {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(|_| ExternalErrorKind::InvalidUrl)?;
+
         let response = sender.send_request(request).await.map_err(http_error)?;
         let status = response.status();
         let body = read_body(response.into_body()).await.map_err(http_error)?;
+
         if status != StatusCode::OK {
             return Err(ExternalErrorKind::Status {
                 code: status.as_u16(),
@@ -250,6 +255,7 @@ impl Address {
         if uri.scheme() != Some(&Scheme::HTTPS) || authority.as_str().contains('@') {
             return Err(ExternalErrorKind::InvalidUrl);
         }
+
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let host = authority.host();
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -294,6 +300,7 @@ fn parse_response(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
         if errors.is_empty() {
             return Err(ExternalErrorKind::Failed);
         }
+
         let texts = errors.iter().map(|error| {
             let message = error["message"].as_str().unwrap_or_default();
             format!("{} {message}", error["code"])
@@ -301,6 +308,7 @@ fn parse_response(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
         let text = texts.collect::<Vec<_>>().join("; ");
         return Err(ExternalErrorKind::Rejected(excerpt(text.as_bytes())));
     }
+
     let result = result
         .as_object()
         .ok_or(ExternalErrorKind::InvalidResultType)?;
@@ -319,6 +327,7 @@ fn subject_json(root: &Certificate) -> Value {
         ("O", "2.5.4.10"),
         ("OU", "2.5.4.11"),
     ];
+
     // An entry of `names` holds one value per attribute, so an attribute's nth value is in entry n.
     let mut names: Vec<serde_json::Map<String, Value>> = Vec::new();
     if let Ok((_, parsed)) = X509Certificate::from_der(&root.der) {
@@ -335,6 +344,7 @@ fn subject_json(root: &Certificate) -> Value {
             }
         }
     }
+
     json!({ "CN": root.common_name, "names": names })
 }
 

@@ -75,6 +75,7 @@ pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> 
         let error = io::Error::other(format!("file exceeds {SECRET_BYTES_MAX} bytes"));
         return Err(file_error("use", path)(error));
     }
+
     for line_ending in [b'\n', b'\r'] {
         if secret.last() == Some(&line_ending) {
             secret.pop();

@@ -16,8 +16,8 @@
 //! - [`enroll`]: creating or joining a cluster, and certificate renewal.
 //!
 //! Key material is zeroized on drop and never logged. Types validate on construction. This module
-//! never reads the store; the server side of the CA is [`crate::services::rpc::ca`]. The threat model is
-//! in `docs/design/security.md`.
+//! never reads the store; the server side of the CA is [`crate::services::rpc::ca`]. The threat
+//! model is in `docs/design/security.md`.
 
 pub(crate) mod auth;
 pub(crate) mod clock;

@@ -8,7 +8,8 @@ use tokio::net::UnixStream;
 use crate::api::admin::Actor;
 use crate::runtime::blocking;
 
-/// Time after which a user is known by number, because a directory service does not answer.
+/// The timeout for looking up a user's name. If a directory service such as LDAP does not answer in
+/// time, the numeric user ID is recorded instead.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The client at the other end of a connection.
@@ -41,6 +42,7 @@ async fn user_name(uid: u32) -> String {
     if uid == 0 {
         return "root".to_owned();
     }
+
     let lookup = blocking(move || Some(uzers::get_user_by_uid(uid)?.name().to_str()?.to_owned()));
     let name = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
     let is_printable = |name: &String| name.bytes().all(|byte| byte.is_ascii_graphic());

@@ -1,8 +1,9 @@
-//! The [`Actor`] of a gRPC request, and its way from the accepting manager to the leader.
+//! The [`Actor`] of a gRPC request, and its propagation from the accepting manager to the leader.
 //!
-//! The Docker API passes an actor to the control socket in metadata, and a follower passes it to
-//! the leader in the same way. The metadata is believed only from a local client that may delegate
-//! and from a manager that calls in its own name. The node is never taken from it.
+//! The Docker API passes an actor to the control socket in metadata, and a follower passes the
+//! actor to the leader in the same way. This metadata is trusted only from a local client that may
+//! delegate, and from a manager that calls under its own identity. The actor's node ID always comes
+//! from the authenticated caller, never from the metadata.
 
 use prost::Message as _;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -24,6 +25,7 @@ pub(crate) fn of<T>(request: &Request<T>) -> Result<Actor, Status> {
     else {
         return Ok(extensions.get::<Actor>().cloned().unwrap_or_default());
     };
+
     let remote = || Actor {
         listener: "remote".to_owned(),
         ..Default::default()
@@ -35,6 +37,7 @@ pub(crate) fn of<T>(request: &Request<T>) -> Result<Actor, Status> {
     } else {
         remote()
     };
+
     Ok(Actor {
         node_id: caller.node_id.clone(),
         ..actor
@@ -46,6 +49,7 @@ pub(crate) fn of_local(connection: &Connection, metadata: &MetadataMap) -> Resul
     let Some(origin) = &connection.origin else {
         return Ok(Actor::default());
     };
+
     if origin.may_delegate
         && let Some(actor) = read(metadata)?
     {
@@ -64,6 +68,7 @@ fn read(metadata: &MetadataMap) -> Result<Option<Actor>, Status> {
     let Some(value) = metadata.get_bin(METADATA_ACTOR) else {
         return Ok(None);
     };
+
     let bytes = value.to_bytes().ok();
     let actor = bytes.and_then(|bytes| Actor::decode(bytes).ok());
     let malformed = || Status::invalid_argument(format!("malformed metadata {METADATA_ACTOR}"));

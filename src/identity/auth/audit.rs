@@ -71,9 +71,11 @@ impl Audit {
         let node_id = subject.map_or("", |subject| &subject.node_id);
         let origin = forwarded::read(headers);
         let forwarded_for = origin.as_ref().map_or("", |origin| &origin.node_id);
+
         let Some(suppressed) = self.admit((path, address, node_id, forwarded_for)) else {
             return;
         };
+
         let from = address.map_or("unknown".to_owned(), |address| address.to_string());
         tracing::warn!(
             rpc = path,
@@ -111,8 +113,10 @@ impl AuditState {
     /// suppressed since the last line for `key`, a hash of the caller and method.
     fn admit(&mut self, key: u64, now: Instant) -> Option<u64> {
         if now.duration_since(self.window_start) >= WINDOW {
-            (self.window_start, self.lines_in_window) = (now, 0);
+            self.window_start = now;
+            self.lines_in_window = 0;
         }
+
         let caller = self.callers.get_or_insert_mut(key, || CallerState {
             suppress_until: now,
             suppressed: 0,
@@ -121,6 +125,7 @@ impl AuditState {
             caller.suppressed += 1;
             return None;
         }
+
         self.lines_in_window += 1;
         caller.suppress_until = now + WINDOW;
         Some(std::mem::take(&mut caller.suppressed))

@@ -35,7 +35,7 @@ use crate::identity::tls::connect::Connection;
 /// A check of whether a node ID was removed from the cluster. An error fails the request.
 type RemovalCheck = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
 
-/// A check of the way by which a call of a gRPC method has come. An error fails the request.
+/// A check that a gRPC method was called over a permitted connection. An error fails the request.
 type PathCheck = dyn Fn(&str, &Caller, &Connection) -> Result<(), Status> + Send + Sync;
 
 /// The authorization policy of a manager.
@@ -63,8 +63,8 @@ impl Authorizer {
         }
     }
 
-    /// Sets the recovery epoch. Callers that name another are rejected, and removed nodes are told
-    /// this one.
+    /// Sets the recovery epoch. Requests that name another epoch are rejected, and the denial of a
+    /// removed node includes this epoch.
     #[must_use]
     pub(crate) fn with_epoch(self, epoch: u64) -> Authorizer {
         Authorizer { epoch, ..self }
@@ -92,11 +92,15 @@ impl Authorizer {
             Err(status) if status.code() == Code::PermissionDenied => status,
             result => return result,
         };
+
+        // A removed node needs the epoch to tell its own cluster from the other side of a split
+        // brain.
         if is_removal(&status) {
             status
                 .metadata_mut()
                 .insert(METADATA_EPOCH, self.epoch.into());
         }
+
         let reason = status.message();
         self.audit.log_denied(path, connection, headers, reason);
         Err(status)
@@ -113,6 +117,7 @@ impl Authorizer {
         if connection.local {
             return Ok(self.local_caller());
         }
+
         epoch::check(headers, self.epoch)?;
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
         match self.identify(method, connection, headers) {
@@ -139,6 +144,7 @@ impl Authorizer {
         } else {
             method.roles
         };
+
         match forwarded::read(headers) {
             Some(origin) => self.check_forwarded(origin, roles, connection),
             None => self
@@ -157,6 +163,7 @@ impl Authorizer {
         let forwarder = self
             .check_direct(&[Role::Manager], connection)
             .map_err(|inner| unauthorized("forwarder", inner))?;
+
         if origin.node_id.is_empty() || origin.organization.is_empty() || origin.units.is_empty() {
             return Err(denied("missing information in forwarded request"));
         }
@@ -166,6 +173,7 @@ impl Authorizer {
                 role_list(roles)
             )));
         };
+
         let cluster_id = self.security.current().cluster_id().to_owned();
         if origin.organization != cluster_id {
             return Err(denied(format!(
@@ -175,6 +183,7 @@ impl Authorizer {
         if (self.is_removed)(&origin.node_id)? {
             return Err(removed_error(&origin.node_id));
         }
+
         Ok(Caller {
             node_id: origin.node_id,
             organization: origin.organization,
@@ -197,6 +206,7 @@ impl Authorizer {
                 "no verified chains for remote certificate",
             ));
         };
+
         let Some(role) = highest_role(&subject.units, roles) else {
             return Err(denied(format!(
                 "remote certificate not part of OUs: {}",
@@ -212,6 +222,7 @@ impl Authorizer {
                 "remote certificate not part of organization: {cluster_id}"
             )));
         }
+
         Ok(Caller {
             node_id: subject.node_id.clone(),
             organization: cluster_id,
@@ -226,7 +237,12 @@ impl Authorizer {
     /// manager, and is used only to rate-limit token guessing.
     fn anonymous(&self, connection: &Connection, headers: &HeaderMap) -> Caller {
         let forwarder = self.check_direct(&[Role::Manager], connection).ok();
-        let origin = forwarded::read(headers).filter(|_| forwarder.is_some());
+        let origin = if forwarder.is_some() {
+            forwarded::read(headers)
+        } else {
+            None
+        };
+
         Caller {
             remote_addr: match &origin {
                 Some(origin) => origin.remote_addr,
@@ -334,6 +350,7 @@ where
             }
             None => Err(Status::permission_denied("request is not using TLS")),
         };
+
         match result {
             Ok(caller) => {
                 request.extensions_mut().insert(caller);

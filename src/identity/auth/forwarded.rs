@@ -49,6 +49,7 @@ pub(crate) fn read(headers: &HeaderMap) -> Option<Forwarded> {
     if markers.next()?.as_bytes() != b"true" || markers.next().is_some() {
         return None;
     }
+
     let text = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
     Some(Forwarded {
         node_id: text(CERT_CN).unwrap_or_default(),
@@ -88,6 +89,7 @@ pub(crate) fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Re
             "remote addr is not found in context",
         ));
     };
+
     strip_metadata(headers);
     let value = |text: &str| {
         HeaderValue::from_str(text).map_err(|_| {
@@ -100,6 +102,7 @@ pub(crate) fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Re
     for unit in subject.map_or(&[][..], |subject| &subject.units) {
         headers.append(CERT_OU, value(unit)?);
     }
+
     let address = value(&address.to_string())?;
     headers.insert(REMOTE_ADDR, address.clone());
     headers.insert(REDIRECT, address);

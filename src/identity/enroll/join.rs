@@ -154,6 +154,7 @@ impl JitteredBackoff {
         if failures == 0 {
             return Duration::ZERO;
         }
+
         // The exponent is capped so that the shift cannot overflow.
         let doubled = self.base.saturating_mul(1 << (failures - 1).min(20));
         let ceiling = self.base.saturating_add(doubled).min(self.max);
@@ -174,6 +175,8 @@ pub(crate) async fn download_root(
         .when(|error| !error.is_permanent())
         .notify(|error, _| tracing::warn!(%error, "failed to download root CA"))
         .await?;
+
+    // The connection was not verified, so only the token's digest authenticates these roots.
     let actual = sha256(&roots);
     if let Some(expected) = digest.copied()
         && actual != expected
@@ -238,6 +241,7 @@ pub(crate) async fn obtain_certificate(
         assigned_node_id: None,
     };
     let certificate_pem = request.run().await?;
+
     let chain = root
         .verify(&certificate_pem, clock.now())
         .map_err(|error| certificate_error(error, &certificate_pem))?;
@@ -250,12 +254,14 @@ pub(crate) async fn obtain_certificate(
         certificate_pem,
         key,
     };
+
     let kek = match subject.role {
         Some(Role::Manager) => {
             fetch_kek(managers, root, &cert_and_key, credential.epoch(), clock).await?
         }
         _ => Kek::default(),
     };
+
     Ok(IssuedCertificate {
         cert_and_key,
         role: subject.role.unwrap_or(Role::Worker),
@@ -309,6 +315,7 @@ async fn connect_any(
         Address::Unix(_) => TransportSecurity::Plain,
         Address::Tcp(_) | Address::TcpFrom(..) => transport.clone(),
     };
+
     let channel = connect::connect(&address, transport).await;
     let channel = channel.inspect_err(|_| managers.record_failure(&address))?;
     Ok((address, channel))
@@ -336,6 +343,7 @@ impl CertificateRequest<'_> {
                 Err(error) if is_new_node && error.is_permanent() => break,
                 Err(error) => tracing::warn!(%error, attempt, "failed to obtain certificate"),
             }
+
             if is_new_node {
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
             }
@@ -350,6 +358,7 @@ impl CertificateRequest<'_> {
         if let Some(node_id) = &self.assigned_node_id {
             return self.wait_until_issued(node_id, address, channel).await;
         }
+
         let mut request = IssueNodeCertificateRequest {
             csr: self.csr.clone(),
             ..Default::default()
@@ -359,8 +368,10 @@ impl CertificateRequest<'_> {
             availability,
         } = self.credential
         {
-            (request.token, request.availability) = (token.clone(), *availability);
+            request.token = token.clone();
+            request.availability = *availability;
         }
+
         let node_id = NodeCaClient::new(channel.clone())
             .issue_node_certificate(ca_request(request, self.credential.epoch()))
             .await
@@ -371,6 +382,7 @@ impl CertificateRequest<'_> {
             .into_inner()
             .node_id;
         self.managers.record_success(&address);
+
         if let JoinCredential::Token { .. } = self.credential {
             self.assigned_node_id = Some(node_id.clone());
         }
@@ -387,12 +399,14 @@ impl CertificateRequest<'_> {
         loop {
             tokio::time::sleep(POLL_BACKOFF.delay(polls)).await;
             polls += 1;
+
             let request = NodeCertificateStatusRequest {
                 node_id: node_id.to_owned(),
             };
             let response = NodeCaClient::new(channel.clone())
                 .node_certificate_status(ca_request(request, self.credential.epoch()))
                 .await;
+
             match response {
                 Ok(response) => {
                     if let Some(pem) = self.issued_certificate(response.into_inner())? {
@@ -424,6 +438,7 @@ impl CertificateRequest<'_> {
         if certificate.csr != self.csr {
             return Ok(None);
         }
+
         match status.state() {
             State::Issued | State::Rotate if certificate.certificate.is_empty() => {
                 Err(JoinError::NoCertificate)
@@ -450,6 +465,7 @@ async fn fetch_kek(
     let key = PrivateKeyDer::Pkcs8(cert_and_key.key.to_pkcs8()?.der().to_vec().into());
     let config = tls::fixed_client_config(root, chain, key, clock)?;
     let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Ca);
+
     let fetch = || async {
         let (address, channel) = connect_any(managers, Scope::Any, &transport).await?;
         match request_kek(channel, epoch, RPC_TIMEOUT).await {
@@ -473,6 +489,7 @@ pub(crate) async fn request_kek(
     let mut request = epoch::request(GetUnlockKeyRequest {}, epoch);
     request.set_timeout(timeout);
     let response = CaClient::new(channel).get_unlock_key(request).await?;
+
     let response = response.into_inner();
     let key = Zeroizing::new(response.unlock_key);
     let version = response.version.map_or(0, |version| version.index);

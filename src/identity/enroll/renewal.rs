@@ -137,6 +137,7 @@ impl Renewer {
                     }
                 }
             }
+
             let result = tokio::select! {
                 () = cancel.cancelled() => return,
                 result = self.renew() => result,
@@ -166,6 +167,7 @@ impl Renewer {
     fn next_attempt_time(&self) -> i64 {
         let (not_before, not_after) = self.security.current().validity();
         let now = self.security.clock().unix_secs();
+
         let status = self.status.borrow();
         let failures = status.failures;
         if failures > 0 || !self.certificate_is_valid() {
@@ -175,6 +177,7 @@ impl Renewer {
             };
             return now + backoff.delay(failures).as_secs() as i64;
         }
+
         renewal_time(not_before, not_after, rand::random())
     }
 
@@ -211,6 +214,7 @@ impl Renewer {
             }
             result => result?,
         };
+
         // `pending_role` is the expected role if the CA issued another one. If the issued role is
         // not the current one either, the certificate is discarded.
         let expected_role = self.trigger.expected_role();
@@ -220,20 +224,25 @@ impl Renewer {
         {
             return Err(RenewalError::RolePending(role));
         }
+
         let mut pair = issued.cert_and_key;
         if issued.role == Role::Manager {
             let current = self.security.current();
             pair.certificate_pem = current.with_intermediates(&pair.certificate_pem);
         }
+
+        // Save the certificate before using it, so that a restart finds the same credentials.
         let key_file = self.security.key_file();
         key_file.write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
         self.security.replace_certificate(&pair)?;
+
         let (_, not_after) = self.security.current().validity();
         tracing::info!(
             not_after,
             role = issued.role.organizational_unit(),
             "renewed the node certificate"
         );
+
         match pending_role {
             Some(role) => Err(RenewalError::RolePending(role)),
             None => {

@@ -185,6 +185,7 @@ async fn load_create_or_join(options: &StartOptions) -> Result<SecurityConfig, S
     if let (Some(root), Ok(cert_and_key)) = (&root, &cert_and_key) {
         return load(options, key_file, root.clone(), cert_and_key);
     }
+
     match cert_and_key {
         Err(KeyFileError::InvalidKek(_)) => return Err(StartError::Locked),
         Err(error) if root.is_some() && !error.is_missing() => {
@@ -195,10 +196,12 @@ async fn load_create_or_join(options: &StartOptions) -> Result<SecurityConfig, S
         }
         _ => {}
     }
+
     // A new identity would overwrite the key that opens the raft data.
     if options.state_dir.join(RAFT_FORMAT_FILE).exists() {
         return Err(StartError::RaftWithoutIdentity(options.state_dir.clone()));
     }
+
     match &options.join_addr {
         Some(address) => join_cluster(options, key_file, root, address).await,
         None => create_cluster(options, &dir),
@@ -215,6 +218,7 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
     let Some(roots) = files::read_if_present(&path)? else {
         return Ok(None);
     };
+
     let key_path = dir.join(ROOT_KEY_NAME);
     let key = files::read_if_present(&key_path)?.map(Zeroizing::new);
     let root = match key.map(|key| RootCa::with_key(&roots, &key, clock.now())) {
@@ -228,6 +232,7 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
         }
         Some(root) => root,
     };
+
     root.map(Some)
         .map_err(|source| StartError::Root { path, source })
 }
@@ -244,10 +249,12 @@ fn load(
         Some(dek) if !root.can_sign() => with_pending_ca_key(&dir, root, &dek, &options.clock)?,
         _ => root,
     };
+
     let clock = options.clock.clone();
     let expiry = Expiry::ignore_if(options.force_new_cluster);
     let security = SecurityConfig::new(key_file, root, cert_and_key, clock, expiry)
         .map_err(|source| StartError::Load { path, source })?;
+
     if security.current().cluster_id().starts_with(FIPS_PREFIX) {
         return Err(StartError::FipsRequired);
     }
@@ -265,6 +272,7 @@ fn with_pending_ca_key(
     let Some(sealed) = files::read_if_present(&path)? else {
         return Ok(root);
     };
+
     let key = dek::open(&sealed, Some(dek.as_bytes())).map_err(|error| error.to_string());
     let signing_root = key.and_then(|key| {
         RootCa::with_key(root.roots_pem(), &key, clock.now()).map_err(|error| error.to_string())
@@ -279,7 +287,8 @@ fn with_pending_ca_key(
 fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, StartError> {
     let now = options.clock.now();
     let root = RootCa::generate(now).map_err(StartError::Create)?;
-    let (node_id, cluster_id) = (new_id(), new_id());
+    let node_id = new_id();
+    let cluster_id = new_id();
     let names = NodeNames {
         node_id: &node_id,
         role: Role::Manager,
@@ -296,12 +305,16 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     };
     let key_file = Arc::new(KeyFile::new(dir, kek));
     let dek = Dek::generate().map_err(KeyFileError::Headers)?;
+
+    // Write the node's key and certificate last. Until they exist, a restart creates the cluster
+    // again from the beginning.
     files::ensure_dir(dir, files::PUBLIC_DIR_MODE)?;
     save_pending_ca_key(dir, &root, &dek)?;
     tls::save_root(dir, root.roots_pem())?;
     key_file.set_initial_dek(dek);
     key_file.write(&pair.certificate_pem, &pair.key, None)?;
     tracing::info!(%cluster_id, %node_id, "created a new cluster");
+
     let clock = options.clock.clone();
     let security = SecurityConfig::new(key_file, root, &pair, clock, Expiry::Enforce)?;
     Ok(security)
@@ -327,10 +340,12 @@ async fn join_cluster(
     let dir = certificates_dir(&options.state_dir);
     let managers = Address::tcp(address);
     let join_error = |stage| move |source| StartError::Join { stage, source };
+
     // Reject a malformed token before contacting a manager.
     let token = options.join_token.as_deref().map(JoinToken::parse);
     let token = token.transpose()?;
     let digest = token.as_ref().map(|token| &token.digest);
+
     // An earlier attempt may have left the root of another cluster.
     let matches_token = |root: &RootCa| digest.is_none_or(|digest| digest == root.digest());
     let root = match root.filter(matches_token) {
@@ -347,6 +362,7 @@ async fn join_cluster(
             root
         }
     };
+
     let credential = JoinCredential::Token {
         token: options.join_token.clone().unwrap_or_default(),
         availability: options.availability,
@@ -355,10 +371,12 @@ async fn join_cluster(
     let issued = join::obtain_certificate(&managers, &root, &credential, &options.clock)
         .await
         .map_err(join_error(JoinStage::Certificate))?;
+
     let pair = issued.cert_and_key;
     key_file.write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
     let clock = options.clock.clone();
     let security = SecurityConfig::new(key_file, root, &pair, clock, Expiry::Enforce)?;
+
     let credentials = security.current();
     tracing::info!(
         cluster_id = credentials.cluster_id(),

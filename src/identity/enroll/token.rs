@@ -80,6 +80,7 @@ impl JoinToken {
         if digest.len() != DIGEST_LEN || secret.len() != SECRET_LEN {
             return Err(TokenError::Invalid);
         }
+
         Ok(JoinToken {
             digest: from_base36(digest).ok_or(TokenError::Digest)?,
             fips,

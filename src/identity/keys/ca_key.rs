@@ -203,6 +203,8 @@ impl CaPassphrases {
         let Some(block) = block else {
             return Ok(Zeroizing::new(stored.to_vec()));
         };
+
+        // If no passphrase fits, the operator may have updated a passphrase file since it was read.
         let mut decrypted = self.loaded.load().decrypt(&block)?;
         if decrypted.is_none() && self.reload().is_ok() {
             decrypted = self.loaded.load().decrypt(&block)?;
@@ -231,6 +233,7 @@ impl CaPassphrases {
         if loaded.current.is_none() && loaded.previous.is_none() {
             return unchanged();
         }
+
         let decrypted = loaded.decrypt(&key_block(key)?)?;
         let (protection, private_key) = decrypted.ok_or(CaKeyError::Locked)?;
         match (protection, &loaded.current) {
@@ -251,6 +254,7 @@ impl LoadedPassphrases {
             let key = PrivateKey::from_der(&block.der)?;
             return Ok(Some((Protection::Plain, key)));
         }
+
         let candidates = [
             (Protection::Current, &self.current),
             (Protection::Previous, &self.previous),

@@ -95,6 +95,7 @@ impl DekHeaders {
             pending: key(PENDING_HEADER).transpose()?,
             needs_rotation: find(NEEDS_ROTATION_HEADER).is_some(),
         };
+
         if deks.pending.is_some() && deks.current.is_none() {
             return Err(DekError::PendingWithoutCurrent);
         }
@@ -113,6 +114,7 @@ impl DekHeaders {
                 headers.push((name.to_owned(), BASE64.encode(&sealed)));
             }
         }
+
         if self.needs_rotation {
             headers.push((NEEDS_ROTATION_HEADER.to_owned(), "true".to_owned()));
         }
@@ -210,6 +212,7 @@ pub fn open(record: &[u8], key: Option<&[u8]>) -> Result<Zeroizing<Vec<u8>>, Rec
     let record = MaybeEncryptedRecord::decode(record).map_err(|_| RecordError::NotARecord)?;
     let algorithm = Algorithm::try_from(record.algorithm)
         .map_err(|_| RecordError::UnknownAlgorithm(record.algorithm))?;
+
     match (algorithm, key.filter(|key| !key.is_empty())) {
         (Algorithm::None, None) => Ok(Zeroizing::new(record.data)),
         (Algorithm::None, Some(_)) => Err(RecordError::NotEncrypted),
@@ -241,14 +244,17 @@ fn open_fernet(token: &[u8], key: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     const HEADER_BYTES: usize = 1 + 8;
     const IV_BYTES: usize = 16;
     const MAC_BYTES: usize = 32;
+
     let token = BASE64URL.decode(token).ok()?;
     if token.len() < HEADER_BYTES + IV_BYTES + MAC_BYTES || token[0] != VERSION {
         return None;
     }
+
     let key = padded(key);
     let (signed, mac) = token.split_at(token.len() - MAC_BYTES);
     let (signing_key, encryption_key) = key.split_at(RECORD_KEY_BYTES / 2);
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, signing_key), signed, mac).ok()?;
+
     let (iv, ciphertext) = signed[HEADER_BYTES..].split_at(IV_BYTES);
     let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(encryption_key, iv).ok()?;
     let plain = cipher.decrypt_padded_vec_mut::<Pkcs7>(ciphertext).ok()?;

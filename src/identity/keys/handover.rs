@@ -1,7 +1,8 @@
 //! The handover of the unlock key from one `swarmd` process to the next.
 //!
-//! Autolock guards the disk, not a restart. The key is kept in anonymous memory, whose descriptor
-//! the service manager holds until the service stops, and passes to each new process.
+//! Autolock protects a stolen disk, so a mere restart of the service need not ask for the key
+//! again. The key is kept in anonymous memory (a memfd). The service manager holds that descriptor
+//! until the service stops, and passes it to each new process.
 
 use std::fs::File;
 use std::io;
@@ -31,7 +32,8 @@ pub struct KeyHandover {
 }
 
 impl KeyHandover {
-    /// Uses the memory `inherited` from the previous process, or else deposits one when needed.
+    /// Uses the memory `inherited` from the previous process. Without that, creates the memory when
+    /// there is a first key to hold, and passes it to `deposit`.
     pub fn new(inherited: Option<File>, deposit: Deposit) -> KeyHandover {
         KeyHandover {
             memory: Mutex::new(inherited),
@@ -74,6 +76,7 @@ impl KeyHandover {
             text.push(b' ');
         }
         text.resize(MEMORY_BYTES, b' ');
+
         let mut memory = self.memory.lock();
         if let Some(memory) = &*memory {
             memory.write_all_at(&text, 0)?;
@@ -91,7 +94,7 @@ impl KekListener for KeyHandover {
     /// Holds both keys, because the process may die before the key file has the new one. A demoted
     /// manager must keep none.
     fn rewrap_all(&self, old: &Kek, new: &Kek) {
-        let mut keys = Vec::from_iter(unlock_key(new));
+        let mut keys: Vec<UnlockKey> = unlock_key(new).into_iter().collect();
         if !keys.is_empty() {
             keys.extend(unlock_key(old));
         }

@@ -54,6 +54,7 @@ pub(crate) fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyErr
     let mut salt = [0u8; PBKDF2_SALT_BYTES];
     fill_random(&mut iv)?;
     fill_random(&mut salt)?;
+
     match key.form() {
         KeyForm::Pkcs8 => encrypt_pbes2(key.der(), password, &salt, &iv),
         form @ (KeyForm::Sec1 | KeyForm::Pkcs1) => {
@@ -67,6 +68,7 @@ pub(crate) fn decrypt(block: &Block, password: Option<&[u8]>) -> Result<PrivateK
     if !is_encrypted(block) {
         return PrivateKey::from_der(&block.der);
     }
+
     let password = password
         .filter(|password| !password.is_empty())
         .ok_or(KeyError::Encrypted)?;
@@ -101,6 +103,7 @@ fn encrypt_pbes2(
     let encrypted = parameters
         .encrypt(password, der)
         .map_err(|_| KeyError::Crypto)?;
+
     let info = EncryptedPrivateKeyInfo {
         encryption_algorithm: EncryptionScheme::Pbes2(parameters),
         encrypted_data: &encrypted,
@@ -119,6 +122,7 @@ fn decrypt_pbes2(der: &[u8], password: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyE
         Kdf::Pbkdf2(_) => return Err(KeyError::Unsupported("too many PBKDF2 rounds".into())),
         _ => return Err(KeyError::Unsupported("only PBKDF2 supported".into())),
     }
+
     parameters
         .decrypt(password, info.encrypted_data)
         .map(Zeroizing::new)
@@ -134,6 +138,7 @@ fn encrypt_legacy(
     let key = legacy_key(password, iv, AES_256_KEY_BYTES);
     let cipher =
         cbc::Encryptor::<aes::Aes256>::new_from_slices(&key, iv).map_err(|_| KeyError::Crypto)?;
+
     let mut block = Block::new(label, cipher.encrypt_padded_vec_mut::<Pkcs7>(der));
     let info = format!("AES-256-CBC,{}", HEXLOWER.encode(iv));
     block.headers = vec![
@@ -152,6 +157,7 @@ fn decrypt_legacy(
     let iv = HEXLOWER_PERMISSIVE
         .decode(iv.trim().as_bytes())
         .map_err(|_| KeyError::Malformed)?;
+
     match cipher.trim() {
         "AES-256-CBC" => decrypt_cbc::<aes::Aes256>(der, password, &iv),
         "AES-192-CBC" => decrypt_cbc::<aes::Aes192>(der, password, &iv),
@@ -168,6 +174,7 @@ where
     if iv.len() < LEGACY_SALT_BYTES {
         return Err(KeyError::Malformed);
     }
+
     let key = legacy_key(password, iv, C::key_size());
     let cipher = cbc::Decryptor::<C>::new_from_slices(&key, iv).map_err(|_| KeyError::Malformed)?;
     cipher
@@ -186,6 +193,7 @@ fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>
         let hash = Md5::new_with_prefix(previous_digest).chain_update(password);
         key.extend_from_slice(&hash.chain_update(salt).finalize());
     }
+
     key.truncate(key_bytes);
     key
 }

@@ -203,6 +203,7 @@ impl KeyFile {
         let Some(content) = files::read_if_present(&legacy_path)? else {
             return Ok(());
         };
+
         let certificate = files::read_if_present(&self.certificate_path())?;
         if let (Ok(key), Some(certificate)) = (PrivateKey::from_pem(&content), certificate)
             && key_matches_certificate(&certificate, &key)
@@ -225,17 +226,20 @@ impl KeyFile {
             // An unneeded unlock key is ignored.
             state.kek = Kek::default();
         }
+
         state.deks = file.deks(&state.kek).map_err(|error| match error {
             DekError::InvalidKek(_) => KeyFileError::InvalidKek(self.key_path()),
             error => KeyFileError::Headers(error),
         })?;
         state.kek.version = file.kek_version().unwrap_or(state.kek.version);
+
         let certificate_pem = self.read_certificate(&key)?;
         files::remove_temp_files(&self.dir);
         if files::is_accessible_to_others(&self.key_path()) {
             let path = self.key_path().display().to_string();
             tracing::warn!(%path, "node key is accessible to other users; chmod 600 it");
         }
+
         Ok(CertAndKey {
             certificate_pem,
             key,
@@ -253,6 +257,9 @@ impl KeyFile {
         let mut state = self.state.lock();
         let new_kek = new_kek.filter(|new| new.version == 0 || new.version >= state.kek.version);
         let kek = new_kek.unwrap_or_else(|| state.kek.clone());
+
+        // Two files cannot be replaced atomically. Stage the certificate first, so that a reader
+        // can complete the rename if we crash after replacing the key.
         files::ensure_dir(&self.dir, files::PUBLIC_DIR_MODE)?;
         let pending_path = self.dir.join(PENDING_CERT_NAME);
         let bundle = pem::normalize_bundle(certificate_pem);
@@ -273,11 +280,13 @@ impl KeyFile {
         if new.version <= state.kek.version || is_same {
             return Ok(KekChange::Unchanged);
         }
+
         let change = match (state.kek.key(), new.key()) {
             (None, _) => KekChange::Locked,
             (_, None) => KekChange::Unlocked,
             _ => KekChange::Replaced,
         };
+
         let (_, key) = self.read_key(&state.kek)?;
         self.write_with_kek(&mut state, &key, new)?;
         Ok(change)
@@ -314,11 +323,13 @@ impl KeyFile {
         let kek_changed = kek.key() != state.kek.key();
         let mut deks = state.deks.clone();
         deks.needs_rotation |= state.kek.key().is_none() && kek_changed && deks.current.is_some();
+
         let block = match kek.key() {
             Some(password) => key_cipher::encrypt(key, password),
             None => Ok(key.to_block()),
         };
         let block = block.map_err(|error| self.key_error(error))?;
+
         if kek_changed {
             let kek_listeners = self.kek_listeners.lock().clone();
             for kek_listener in kek_listeners {
@@ -326,9 +337,11 @@ impl KeyFile {
             }
             fail::fail_point!("kek::before_key");
         }
+
         self.write_key(block, &deks, &kek)?;
         fail::fail_point!("kek::after_key");
-        (state.kek, state.deks) = (kek, deks);
+        state.kek = kek;
+        state.deks = deks;
         Ok(())
     }
 
@@ -341,6 +354,7 @@ impl KeyFile {
         let mut state = self.state.lock();
         let mut deks = state.deks.clone();
         let result = change(&mut deks)?;
+
         let block = self.read_block()?;
         self.write_key(block, &deks, &state.kek)?;
         state.deks = deks;
@@ -408,6 +422,7 @@ impl KeyFile {
             Ok(_) => KeyFileError::Mismatch(path.clone()),
             Err(error) => KeyFileError::File(error),
         };
+
         let pending_path = self.dir.join(PENDING_CERT_NAME);
         match files::read_if_present(&pending_path)? {
             Some(certificate) if key_matches_certificate(&certificate, key) => {
@@ -434,6 +449,7 @@ impl KeyFile {
             Some(pem) => pem,
             None => files::read(&self.certificate_path())?,
         };
+
         if !key_matches_certificate(&certificate_pem, &key) {
             return Err(KeyFileError::Mismatch(self.certificate_path()));
         }
@@ -448,6 +464,7 @@ impl KeyFile {
         let state = self.state.lock();
         let (block, key) = self.read_key(&state.kek)?;
         self.peek_certificate(key)?;
+
         let stored = ParsedKeyFile { block }.deks(&state.kek);
         let stored = stored.map_err(KeyFileError::Headers)?;
         if (&stored.current, &stored.pending) != (&state.deks.current, &state.deks.pending) {
@@ -467,6 +484,7 @@ impl KeyFile {
         headers.retain(|(name, _)| key_cipher::is_encryption_header(name));
         headers.extend(deks.to_headers(kek.key()).map_err(KeyFileError::Headers)?);
         headers.push((KEK_VERSION_HEADER.to_owned(), kek.version.to_string()));
+
         let pem = block.encode();
         files::write_atomic(&self.key_path(), pem.as_bytes(), files::PRIVATE_FILE_MODE)?;
         Ok(())
@@ -523,6 +541,7 @@ impl ParsedKeyFile {
         if !self.is_locked() {
             return Ok(Kek::new(&[], version));
         }
+
         keys.iter()
             .map(|key| Kek::new(key.as_bytes(), version))
             .find(|kek| {

@@ -50,12 +50,14 @@ impl NodeKey {
     pub fn of_backup(backup: &Backup, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
         const KEY_FILE: &str = "certificates/swarm-node.key";
         let name = backup.path.join(KEY_FILE).display().to_string();
+
         let created = time::rfc3339_secs(backup.header.created_unix_s);
         let mut valid_when = format!("at {created}, when the backup was made");
         if let Some(fingerprint) = &backup.manifest.unlock_key_fingerprint {
             valid_when +=
                 &format!(" (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)");
         }
+
         NodeKey::parse(&backup.read_small_file(KEY_FILE)?, &name, &valid_when, keys)
     }
 
@@ -70,6 +72,7 @@ impl NodeKey {
         let Some(key_file) = ParsedKeyFile::parse(content) else {
             bail!("{name} is not a node key; {LOST_KEY_ADVICE}");
         };
+
         let kek = key_file.find_kek(keys).ok().with_context(|| {
             let hint = match keys {
                 [] => "the node is locked, and --unlock-key-file is missing",
@@ -79,6 +82,7 @@ impl NodeKey {
                 "cannot open the data keys in {name}: {hint}; use the key that was valid {valid_when}"
             )
         })?;
+
         let deks = key_file.deks(&kek);
         let deks =
             deks.map_err(|error| anyhow!("invalid node key {name}: {error}; {LOST_KEY_ADVICE}"))?;

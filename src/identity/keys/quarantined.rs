@@ -38,6 +38,7 @@ impl KekListener for QuarantinedKeys {
         if *new == Kek::default() {
             return;
         }
+
         for copy in quarantine::list(&self.root).unwrap_or_default() {
             if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
                 tracing::warn!(%error, "failed to re-encrypt quarantined node key");

@@ -151,6 +151,7 @@ impl Certificate {
         if !rest.is_empty() {
             return Err(CertError::Undecodable);
         }
+
         let algorithm = parsed.signature_algorithm.algorithm.as_bytes();
         let mut certificate = Certificate {
             der: der.to_vec(),
@@ -170,6 +171,7 @@ impl Certificate {
             signature_algorithm: ObjectIdentifier::from_bytes(algorithm)
                 .map_err(|_| CertError::Undecodable)?,
         };
+
         for extension in parsed.extensions() {
             match extension.parsed_extension() {
                 ParsedExtension::BasicConstraints(constraints) => {
@@ -205,6 +207,7 @@ impl Certificate {
             }
             certificates.push(Certificate::from_der(&block.der)?);
         }
+
         if !blocks.rest().trim_ascii().is_empty() {
             return Err(CertError::Undecodable);
         }
@@ -221,6 +224,7 @@ impl Certificate {
         if self.common_name.is_empty() {
             return Err(CertError::NoName);
         }
+
         let mut units = self.units.iter();
         Ok(Subject {
             node_id: self.common_name.clone(),
@@ -238,6 +242,7 @@ impl Certificate {
     pub(crate) fn check_validity(&self, index: usize, now: SystemTime) -> Result<(), CertError> {
         let now = unix_secs(now);
         let name = self.common_name.clone();
+
         if now < self.not_before {
             return Err(CertError::NotYetValid {
                 index,
@@ -262,6 +267,7 @@ impl Certificate {
         if self.issuer != signer.subject {
             return false;
         }
+
         let parsed = X509Certificate::from_der(&self.der);
         let signer = X509Certificate::from_der(&signer.der);
         match (parsed, signer) {
@@ -315,6 +321,7 @@ fn check_ca_key(public_key_info: &[u8]) -> Result<(), CertError> {
             let Ok(PublicKey::RSA(key)) = info.parsed() else {
                 return Err(CertError::KeyAlgorithm);
             };
+
             let bits = key.key_size();
             if bits < RSA_BITS_MIN {
                 return Err(CertError::RsaKey(format!(
@@ -355,6 +362,7 @@ pub(super) fn check_chain(
             Err(error) if error.is_expired() && expiry == Expiry::Ignore => {}
             other => other?,
         }
+
         if let Some(next) = bundle.get(index + 1)
             && !certificate.is_signed_by(next)
         {
@@ -467,6 +475,7 @@ impl Roots {
         let (leaf, intermediates) = ders.split_first().ok_or(CertError::NoCertificates)?;
         let end_entity = EndEntityCert::try_from(leaf).map_err(|_| CertError::Undecodable)?;
         let at = Duration::from_secs(u64::try_from(at_secs).unwrap_or(0));
+
         let path = end_entity
             .verify_for_usage(
                 webpki::ALL_VERIFICATION_ALGS,
@@ -478,6 +487,8 @@ impl Roots {
                 None,
             )
             .map_err(|error| from_webpki(error, bundle))?;
+
+        // The issuer is the first intermediate of the path or, without intermediates, the root.
         if let Some(issuer) = path.intermediate_certificates().next() {
             return Certificate::from_der(&issuer.der());
         }
@@ -503,6 +514,7 @@ impl Roots {
         if self.certificates.iter().any(certifies) {
             return true;
         }
+
         depth_left > 0
             && intermediates.iter().enumerate().any(|(index, candidate)| {
                 candidate.der != ca.der && ca.is_signed_by(candidate) && {
@@ -518,6 +530,7 @@ fn from_webpki(error: webpki::Error, bundle: &[Certificate]) -> CertError {
     use webpki::Error;
     let secs = |time: UnixTime| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     let name = bundle.first().map_or("", |leaf| leaf.common_name.as_str());
+
     match error {
         // All generated roots are named `swarm-ca`. webpki therefore takes our root for the issuer
         // of another cluster's certificate, and reports a bad signature.

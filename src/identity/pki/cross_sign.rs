@@ -60,6 +60,7 @@ pub(crate) fn request(
         .iter()
         .find(|extension| extension.extn_id == BasicConstraints::OID)
         .ok_or(IssueError::NotCa)?;
+
     let values = SetOfVec::try_from([Any::from_der(&extensions.to_der()?)?])?;
     let extension_request = Attribute {
         kind: EXTENSION_REQUEST,
@@ -71,6 +72,7 @@ pub(crate) fn request(
         public_key: content.public_key,
         attributes: SetOfVec::try_from([Any::from_der(&extension_request.to_der()?)?])?,
     };
+
     let der = sign(key, &info.to_der()?)?;
     Ok(CrossSignRequest {
         csr: Block::new(CSR_LABEL, der).encode().as_bytes().to_vec(),
@@ -84,6 +86,7 @@ fn tbs_without_authority_key_id(root: &Certificate) -> Result<TbsCertificate<'_>
     if !root.is_ca {
         return Err(IssueError::NotCa);
     }
+
     let mut content: TbsCertificate<'_> = Signed::from_der(&root.der)
         .and_then(|signed| signed.content.decode_as())
         .map_err(|_| IssueError::UnreadableCa)?;

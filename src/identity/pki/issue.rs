@@ -124,6 +124,7 @@ pub(crate) fn self_signed_root(
     let public_key = key.public_key_info()?;
     let name = encode_name(&[(CN, CA_NAME)])?;
     let not_before = floor_to_minute(now) - ROOT_BACKDATE.as_secs() as i64;
+
     let usage: FlagSet<KeyUsages> = KeyUsages::KeyCertSign | KeyUsages::CRLSign;
     let constraints = BasicConstraints {
         ca: true,
@@ -134,6 +135,7 @@ pub(crate) fn self_signed_root(
         extension(&constraints, CRITICAL)?,
         extension(&key_id(&public_key)?, NON_CRITICAL)?,
     ];
+
     let validity = not_before..not_before + ROOT_LIFETIME.as_secs() as i64;
     sign_certificate(&signer, &name, &name, &public_key, validity, extensions)
 }
@@ -175,6 +177,7 @@ pub(crate) fn node_certificate(
     let start = floor_to_minute(now);
     // The fallback leaves room for the addition below.
     let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX / 4);
+
     let usage: FlagSet<KeyUsages> = KeyUsages::DigitalSignature | KeyUsages::KeyEncipherment;
     let constraints = BasicConstraints {
         ca: false,
@@ -187,18 +190,21 @@ pub(crate) fn node_certificate(
         extension(&constraints, CRITICAL)?,
         extension(&key_id(public_key)?, NON_CRITICAL)?,
     ];
+
     // Like Go, omit the authority key identifier if the subject equals the issuer.
     if let Some(id) = &ca.subject_key_id
         && ca.subject != subject
     {
         extensions.push(authority_key_id(id)?);
     }
+
     let dns_names = names
         .dns_names()
         .into_iter()
         .map(|name| Ia5String::new(name).map(GeneralName::DnsName))
         .collect::<Result<Vec<_>, _>>()?;
     extensions.push(extension(&SubjectAltName(dns_names), NON_CRITICAL)?);
+
     let validity = start - LEAF_BACKDATE.as_secs() as i64..start + lifetime;
     let issuer = &ca.subject;
     sign_certificate(ca_key, issuer, &subject, public_key, validity, extensions)
@@ -209,6 +215,7 @@ pub fn signing_request(key: &PrivateKey) -> Result<Vec<u8>, IssueError> {
     let signer = key.signer()?;
     let public_key = key.public_key_info()?;
     let no_name = encode_name(&[])?;
+
     let info = RequestInfo {
         version: 0,
         subject: AnyRef::from_der(&no_name)?,
@@ -225,11 +232,13 @@ pub(crate) fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
     if block.label != CSR_LABEL && block.label != CSR_LABEL_LEGACY {
         return Err(IssueError::Request("not a certificate request"));
     }
+
     let (rest, request) = X509CertificationRequest::from_der(&block.der)
         .map_err(|_| IssueError::Request("not a PKCS#10 request"))?;
     if !rest.is_empty() {
         return Err(IssueError::Request("trailing bytes"));
     }
+
     request
         .verify_signature()
         .map_err(|_| IssueError::Request("invalid or unsupported signature"))?;

@@ -54,6 +54,7 @@ impl Block {
         let headers_len: usize = self.headers.iter().map(header_len).sum();
         let capacity = headers_len + body_len + body_len / BASE64_LINE_LEN + 256;
         let mut text = Zeroizing::new(String::with_capacity(capacity));
+
         text.push_str(&format!("{BEGIN}{}{DASHES}\n", self.label));
         if !self.headers.is_empty() {
             let mut headers: Vec<&(String, String)> = self.headers.iter().collect();
@@ -63,6 +64,7 @@ impl Block {
             }
             text.push('\n');
         }
+
         let body = Zeroizing::new(BASE64.encode(&self.der));
         for line in body.as_bytes().chunks(BASE64_LINE_LEN) {
             text.extend(line.iter().copied().map(char::from));
@@ -158,6 +160,7 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     if end_label.strip_suffix(DASHES)? != label {
         return None;
     }
+
     let mut body = Zeroizing::new(rest[..end].to_vec());
     body.retain(|byte| !byte.is_ascii_whitespace());
     let der = Zeroizing::new(BASE64.decode(&body).ok()?);

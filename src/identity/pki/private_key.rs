@@ -140,6 +140,7 @@ impl PrivateKey {
         } else {
             return Err(KeyError::Malformed);
         };
+
         let key = PrivateKey {
             form,
             der: Zeroizing::new(der.to_vec()),
@@ -170,8 +171,11 @@ impl PrivateKey {
     /// Converts the key to PKCS#8.
     pub fn to_pkcs8(&self) -> Result<PrivateKey, KeyError> {
         let material = self.material()?;
+        if self.form == KeyForm::Pkcs8 {
+            return Ok(self.clone());
+        }
+
         let inner = match material {
-            _ if self.form == KeyForm::Pkcs8 => return Ok(self.clone()),
             Material::Ec { .. } => {
                 let mut key = EcPrivateKey::from_der(&self.der)?;
                 key.curve = None;
@@ -179,6 +183,7 @@ impl PrivateKey {
             }
             Material::Rsa { pkcs1 } => Zeroizing::new(pkcs1.to_vec()),
         };
+
         let der = Zeroizing::new(PrivateKeyInfo::new(material.algorithm(), &inner).to_der()?);
         Ok(PrivateKey {
             form: KeyForm::Pkcs8,
@@ -191,6 +196,7 @@ impl PrivateKey {
         if self.form != KeyForm::Pkcs8 {
             return Ok(self.clone());
         }
+
         let info = PrivateKeyInfo::from_der(&self.der)?;
         let (form, der) = match self.material()? {
             Material::Rsa { pkcs1 } => (KeyForm::Pkcs1, Zeroizing::new(pkcs1.to_vec())),
@@ -213,6 +219,7 @@ impl PrivateKey {
                 pair.public_key().as_ref().to_vec()
             }
         };
+
         let info = SubjectPublicKeyInfoRef {
             algorithm: material.algorithm(),
             subject_public_key: BitStringRef::from_bytes(&public)?,
@@ -256,6 +263,7 @@ impl PrivateKey {
                 (info.private_key, curve.ok())
             }
         };
+
         let key = EcPrivateKey::from_der(ec)?;
         let curve = curve.or(key.curve).ok_or(KeyError::Malformed)?;
         let public = key
@@ -309,6 +317,7 @@ impl SigningKey {
                 )));
             }
         };
+
         let random = SystemRandom::new();
         let pair =
             EcdsaKeyPair::from_private_key_and_public_key(ring_algorithm, private, public, &random)
@@ -322,6 +331,7 @@ impl SigningKey {
     fn rsa(pkcs1: &[u8]) -> Result<Self, KeyError> {
         let pair = RsaKeyPair::from_der(pkcs1)
             .map_err(|error| KeyError::Unsupported(error.to_string()))?;
+
         let bits = pair.public().modulus_len() * 8;
         let (padding, algorithm): (&'static dyn signature::RsaEncoding, _) = match bits {
             4096.. => (&RSA_PKCS1_SHA512, rfc5912::SHA_512_WITH_RSA_ENCRYPTION),

@@ -140,9 +140,13 @@ impl RootCa {
         let roots = check_roots(parts.roots, now)?;
         let intermediates = check_intermediates(&roots, parts.intermediates, now)
             .map_err(RootCaError::Intermediates)?;
-        let check =
-            |(certificate, key)| check_signer(&roots, &intermediates, certificate, key, now);
-        let signer = parts.signing.map(check).transpose()?;
+        let signer = match parts.signing {
+            Some((certificate, key)) => {
+                Some(check_signer(&roots, &intermediates, certificate, key, now)?)
+            }
+            None => None,
+        };
+
         Ok(RootCa {
             roots_pem: parts.roots.to_vec(),
             roots,
@@ -222,6 +226,7 @@ impl RootCa {
             self.node_lifetime,
             now,
         )?;
+
         let mut bundle = pem::encode_certificates([leaf.der.as_slice()]);
         bundle.extend_from_slice(&self.intermediates_pem);
         Ok(bundle)
@@ -268,6 +273,7 @@ fn check_roots(roots_pem: &[u8], now: SystemTime) -> Result<Roots, RootCaError> 
     if certificates.is_empty() {
         return Err(RootCaError::NoRoots);
     }
+
     for (index, certificate) in certificates.iter().enumerate() {
         certificate
             .check_ca_algorithms()
@@ -303,6 +309,7 @@ fn check_signer(
     if certificate_pem.is_empty() || key_pem.is_empty() {
         return Err(RootCaError::IncompleteSigner);
     }
+
     let bundle = Certificate::parse_bundle(certificate_pem).unwrap_or_default();
     let Some(certificate) = bundle.into_iter().next() else {
         return Err(RootCaError::NoSigningCertificate);
@@ -315,6 +322,7 @@ fn check_signer(
         let error = CertError::UnknownAuthority;
         return Err(RootCaError::SigningCertificate(error));
     }
+
     let key = PrivateKey::from_pem(key_pem).map_err(|_| RootCaError::MalformedKey)?;
     let public = key
         .public_key_info()
@@ -326,12 +334,15 @@ fn check_signer(
         KeyError::Unsupported(_) => RootCaError::Issue(IssueError::Key(error)),
         _ => RootCaError::MalformedKey,
     })?;
+
+    // The intermediates are appended to each issued certificate, so the first must be its issuer.
     if let Some(first) = intermediates.first()
         && (first.subject != certificate.subject
             || first.public_key_info != certificate.public_key_info)
     {
         return Err(RootCaError::IntermediateMismatch);
     }
+
     Ok(Signer {
         certificate,
         certificate_pem: certificate_pem.to_vec(),

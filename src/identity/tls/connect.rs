@@ -40,9 +40,10 @@ pub(crate) const DEFAULT_PORT: u16 = 2377;
 
 /// The reason why a running manager cannot start serving.
 ///
-/// Such a manager responds to every connection with a fatal TLS alert, so that its peers do not take
-/// it for lost. It cannot complete a handshake, because it has not read its TLS key. If it presented
-/// a temporary certificate instead, a joining node would assume a different cluster and give up.
+/// Such a manager responds to every connection with a fatal TLS alert, so that its peers do not
+/// take it for lost. It cannot complete a handshake, because it has not read its TLS key. If it
+/// presented a temporary certificate instead, a joining node would assume a different cluster and
+/// give up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotServing {
     /// Sent as the alert `access_denied`.
@@ -79,9 +80,12 @@ pub enum Address {
 impl Address {
     /// Creates a TCP address, adding [`DEFAULT_PORT`] if `text` has no port.
     pub fn tcp(text: &str) -> Address {
-        let is_bare_ipv6 = text.parse::<std::net::Ipv6Addr>().is_ok();
+        // A bare IPv6 address has colons, but no port.
+        if text.parse::<std::net::Ipv6Addr>().is_ok() {
+            return Address::Tcp(format!("[{text}]:{DEFAULT_PORT}"));
+        }
+
         Address::Tcp(match text.rsplit_once(':') {
-            _ if is_bare_ipv6 => format!("[{text}]:{DEFAULT_PORT}"),
             Some((_, port)) if port.parse::<u16>().is_ok() => text.to_owned(),
             _ => format!("{text}:{DEFAULT_PORT}"),
         })
@@ -156,6 +160,7 @@ impl ConnectError {
                 .filter_map(|cause| cause.downcast_ref::<io::Error>())
                 .any(|cause| cause.kind() == kind)
         };
+
         ConnectError {
             address: address.clone(),
             reason: match tls_failure {
@@ -228,18 +233,21 @@ pub(crate) async fn claimed_subject(address: &str) -> Result<Subject, ConnectErr
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, stream)
             .await?;
+
         let (_, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default();
         let leaf = chain.first().ok_or(CertError::NoCertificates)?;
         anyhow::Ok(Certificate::from_der(leaf)?.node_subject()?)
     };
+
     handshake
         .await
         .map_err(|error| ConnectError::new(&address, &*error))
 }
 
 /// Returns a channel to a `swarmd` control socket, which connects at its first call. A failure to
-/// connect, as when the process is paused for longer than a handshake may take, fails only that call.
+/// connect, as when the process is paused for longer than a handshake may take, fails only that
+/// call.
 pub(crate) fn control_channel(path: &Path) -> Channel {
     let path = path.to_owned();
     let dial = move |_: http::Uri| UnixStream::connect(path.clone()).map_ok(TokioIo::new);
@@ -284,7 +292,8 @@ async fn open(
     accept_timeout: Duration,
     on_close: Option<OnClose>,
 ) -> Result<Channel, ConnectError> {
-    let (endpoint, target) = (endpoint(&transport), address.clone());
+    let endpoint = endpoint(&transport);
+    let target = address.clone();
     let dialer = tower::service_fn(move |_: http::Uri| {
         let dialing = dial(target.clone(), transport.clone(), accept_timeout);
         let on_close = on_close.clone();
@@ -300,6 +309,7 @@ async fn open(
             io::Result::Ok(TokioIo::new(inner))
         }
     });
+
     let channel = endpoint.connect_with_connector(dialer).await;
     channel.map_err(|error| ConnectError::new(address, &error))
 }
@@ -311,7 +321,8 @@ async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -
     })?
 }
 
-/// Tries each address of a host for `accept_timeout`, which a slow resolver does not use up.
+/// Tries each address of a host for up to `accept_timeout`. Name resolution does not count towards
+/// that timeout.
 async fn connect_tcp(address: &str, accept_timeout: Duration) -> io::Result<TcpStream> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for resolved in tokio::net::lookup_host(address).await? {
@@ -337,6 +348,7 @@ async fn dial(
             within(accept_timeout, socket.connect(address.into())).await?
         }
     };
+
     stream.set_nodelay(true)?;
     enable_keepalive(&stream)?;
     limit_retransmission_delay(&stream);
@@ -357,13 +369,15 @@ async fn wrap_tls(
     }
 }
 
-/// Returns whether the host of a TCP `address` neither accepts nor refuses a connection for `limit`.
-/// Its kernel does one or the other even if the process at that address is frozen or has exited.
-/// A local error, such as a lack of file descriptors, says nothing about the host and returns false.
+/// Returns whether the host of a TCP `address` neither accepts nor refuses a connection for
+/// `limit`. Its kernel does one or the other even if the process at that address is frozen or has
+/// exited. A local error, such as a lack of file descriptors, says nothing about the host and
+/// returns false.
 pub(crate) async fn is_host_silent(address: &str, limit: Duration) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
     let is_unreachable =
         |error: io::Error| matches!(error.kind(), HostUnreachable | NetworkUnreachable);
+
     let connect = || TcpStream::connect(address);
     let answer = async {
         while connect().await.is_err_and(is_unreachable) {
@@ -433,6 +447,7 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
                 .map_or_else(|| other.to_string(), |reason| reason.to_string());
         }
     };
+
     let text = |time: &UnixTime| time::rfc3339_secs(time.as_secs().try_into().unwrap_or(i64::MAX));
     format!(
         "server certificate is not valid {relation} {} (local time is {}); check the clocks of \

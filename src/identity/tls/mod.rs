@@ -47,7 +47,7 @@ use crate::api::types::{NodeRole, NodeTlsInfo};
 /// The only protocol spoken over TLS between nodes: HTTP/2.
 pub(crate) const ALPN: &[u8] = b"h2";
 /// HTTP/2 on a connection that carries only raft messages. A manager offers it beside [`ALPN`],
-/// which a Docker Engine and release 0.2.0 select.
+/// which a Docker Engine and version 0.2.0 select.
 pub(crate) const RAFT_ALPN: &[u8] = b"swarm-raft";
 const EXTERNAL_CA_ALPN: &[u8] = b"http/1.1";
 
@@ -186,6 +186,7 @@ fn server_config(
         .map_err(config_error)?
         .with_client_cert_verifier(current.clone())
         .with_cert_resolver(current);
+
     config.alpn_protocols = vec![RAFT_ALPN.to_vec(), ALPN.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -293,6 +294,7 @@ impl Credentials {
         let node_chain = root
             .verify_with(&pair.certificate_pem, clock.now(), expiry)
             .map_err(SecurityError::Certificate)?;
+
         let bundle = node_chain.bundle.iter();
         let chain = bundle.map(|certificate| certificate.der.clone().into());
         let key = CertifiedKey::from_der(chain.collect(), to_rustls_key(&pair.key), &PROVIDER)
@@ -317,11 +319,13 @@ impl Credentials {
             .filter(|authority| authority.is_ca && root.roots().trusts_ca(authority, authorities));
         let trusted = root.roots().certificates().iter().chain(cross_signed);
         let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
+
         let store = Arc::new(trusted.to_store());
         let client = WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
             .allow_unauthenticated()
             .clear_root_hint_subjects();
         let server = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone());
+
         let subject = node_chain.leaf().node_subject();
         Ok(Credentials {
             root,
@@ -528,6 +532,7 @@ impl SecurityConfig {
             .verify_bundle(bundle, self.clock.now(), Expiry::Enforce)
             .map_err(SecurityError::RootMismatch)?;
         let next = Credentials::from_verified(Arc::new(root), node_chain, current.key.clone())?;
+
         save_root(self.key_file.dir(), next.root.roots_pem())?;
         self.publish(next);
         Ok(())
