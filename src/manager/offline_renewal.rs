@@ -10,7 +10,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 
 use crate::api::pair;
 use crate::api::roles::Role;
@@ -93,7 +93,7 @@ pub fn renew_certificate(
     let node_key = NodeKey::read(&dir, unlock_keys)?;
     let key_file = KeyFile::new(&dir.certificates(), node_key.kek.clone());
     let old = read_certificate(&key_file)?;
-    let subject = old.as_ref().map(|old| old.node_subject()).transpose()?;
+    let subject = old.as_ref().and_then(|old| old.node_subject().ok());
     if let Some(subject) = &subject {
         ensure!(
             subject.role == Some(Role::Manager) || dir.has_raft_data(),
@@ -104,13 +104,15 @@ pub fn renew_certificate(
     }
 
     let stores = ReadOnlyStores::open(&dir, &node_key.ring()?, &RaftStoreOptions::default())?;
-    let (node_id, cluster_id) = match subject {
-        Some(subject) => (subject.node_id, subject.organization),
-        None => {
-            let log = stores.log?;
-            let identity = log.identity().context("the raft log has no identity")?;
-            (identity.node_id.clone(), identity.cluster_id.clone())
-        }
+
+    // Prefer the log's identity, which has a checksum. A bad bit may have changed the names in the
+    // certificate, which is why it needs renewing.
+    let logged = stores.log.map(|log| log.identity().cloned());
+    let (node_id, cluster_id) = match (logged, subject) {
+        (Ok(Some(identity)), _) => (identity.node_id, identity.cluster_id),
+        (_, Some(subject)) => (subject.node_id, subject.organization),
+        (Ok(None), None) => bail!("the raft log has no identity"),
+        (Err(error), None) => return Err(error.into()),
     };
 
     let store = Store::open(stores.db?)?;
