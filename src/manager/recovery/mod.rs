@@ -77,6 +77,12 @@ impl Preview {
         read().map_err(|error| advise_salvage(error, dir))
     }
 
+    /// Returns the number of nodes in the cluster.
+    pub fn node_count(&self) -> u64 {
+        let nodes = self.objects.iter().find(|(table, _)| *table == Table::Node);
+        nodes.map_or(0, |(_, count)| *count)
+    }
+
     /// Returns the addresses of the members, beginning with this manager's.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let mut members: Vec<_> = self.plan.members.iter().collect();

@@ -31,19 +31,34 @@ impl Adopted {
     /// Returns the lines that tell the operator about the choice, after `manifest`'s backup has been
     /// restored to `dir`. Empty if a single server keeps its address.
     pub fn advice(self, dir: &Path, manifest: &Manifest) -> anyhow::Result<String> {
+        let node_count = manifest.objects.get(Table::Node.name()).copied();
+        let addresses: Vec<String> = manifest
+            .members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect();
+        self.advice_for_cluster(dir, node_count.unwrap_or(0), &addresses)
+    }
+
+    /// Like [`Adopted::advice`], for a cluster with this many nodes, and managers at `addresses`.
+    pub fn advice_for_cluster(
+        self,
+        dir: &Path,
+        node_count: u64,
+        addresses: &[String],
+    ) -> anyhow::Result<String> {
         // A pair is stored as two nodes.
         let is_paired = Settings::load(&StateDir::open(dir)?)?.engine_id.is_some();
         let own_nodes = if is_paired { 2 } else { 1 };
-        let node_count = manifest.objects.get(Table::Node.name());
 
         let mut text = self.advice_for_host();
-        if node_count.is_some_and(|count| *count > own_nodes) {
-            text += &self.advice_for_other_nodes(manifest);
+        if node_count > own_nodes {
+            text += &self.advice_for_other_nodes(addresses);
         }
         Ok(text)
     }
 
-    pub fn advice_for_host(self) -> String {
+    fn advice_for_host(self) -> String {
         const COMMAND: &str = "`docker swarm init --force-new-cluster --advertise-addr ADDRESS`";
         match self {
             Adopted::Known(_) => String::new(),
@@ -62,9 +77,7 @@ impl Adopted {
         }
     }
 
-    fn advice_for_other_nodes(self, manifest: &Manifest) -> String {
-        let members = manifest.members.iter();
-        let addresses: Vec<&str> = members.map(|member| member.address.as_str()).collect();
+    fn advice_for_other_nodes(self, addresses: &[String]) -> String {
         let mut text = format!(
             "the other nodes reconnect only to: {}\n",
             addresses.join(", ")

@@ -102,6 +102,14 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
 
     let salvaged = stage_backup(args, target)?;
     let adopted = adopt_address(salvaged.staging.path(), &salvaged.managers)?;
+    let mut addresses: Vec<String> = salvaged.managers.iter().map(ToString::to_string).collect();
+    addresses.sort();
+    addresses.dedup();
+    let advice = adopted.advice_for_cluster(
+        salvaged.staging.path(),
+        salvaged.preview.node_count(),
+        &addresses,
+    )?;
     let next = start_remedy(salvaged.staging.path())?;
     salvaged.staging.commit()?;
 
@@ -109,7 +117,7 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
         "{}\n{}\n{}The backup is unchanged.\nNext, {}.",
         salvaged.report,
         salvaged.preview,
-        adopted.advice_for_host(),
+        advice,
         next.advice(target)
     ))?;
     Ok(Outcome::Success)
