@@ -50,7 +50,7 @@ pub(crate) use handle::{Leadership, MemberView};
 pub use membership::bootstrap::bootstrap;
 pub(crate) use membership::bootstrap::new_raft_id;
 pub(crate) use membership::recovery::ForceError;
-pub use membership::recovery::{ForcePlan, is_incomplete};
+pub use membership::recovery::{ForcePlan, is_diverged, is_incomplete};
 pub use membership::start_mode::RecoveryRequest;
 pub(crate) use membership::{QuorumShortage, Voter, check_removal};
 pub use membership::{QuorumStatus, failure_tolerance, is_healthy, quorum};

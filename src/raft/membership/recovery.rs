@@ -125,6 +125,12 @@ impl ForcePlan {
     }
 }
 
+/// Returns whether a stopped manager was told that its state differs from the majority's.
+pub fn is_diverged(dir: &Inspection) -> bool {
+    dir.log()
+        .is_ok_and(|log| matches!(has_diverged_marker(log), Ok(true)))
+}
+
 /// Returns whether a manager stopped before it had caught up with the group that it was joining.
 /// Returns false if its data is unreadable.
 pub fn is_incomplete(dir: &Inspection) -> bool {

@@ -16,6 +16,7 @@ use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, sanitize, table};
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::manager::recovery::is_fenced;
+use swarm_manager::raft::is_diverged;
 use swarm_manager::storage::dir::remedy::Remedy;
 use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::{
@@ -114,6 +115,11 @@ fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupSta
             startup.text = format!(
                 "restored, but not recovered yet; {}",
                 Remedy::StartRestored.advice(path)
+            );
+        } else if is_diverged(inspection) {
+            startup.text = format!(
+                "readable, but differs from the other managers' data; {}",
+                Remedy::Rejoin(None).advice(path)
             );
         } else if is_fenced(inspection.dir(), member.raft_id) {
             startup.text = format!(
