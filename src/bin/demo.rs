@@ -319,19 +319,17 @@ impl Demo {
         }
     }
 
-    /// Runs `swarm-db inspect` and returns its report. Prints only the summary, which ends with the
-    /// sizes of the tables, because the objects that follow fill several screens.
+    /// Runs `swarm-db inspect` and returns its report. Prints the part before the list of tasks,
+    /// which fits on one screen.
     async fn inspect(&self, name: &str) -> Result<String> {
         let line = format!("swarm-db inspect {name}");
         let output = self.output(&line, Stdio::inherit()).await?;
         let report = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(output.status.success(), "`{line}` failed:\n{report}");
 
-        let tables = report.find("\nTABLE").context("the report has no tables")?;
-        let summary = match report[tables..].find("\n\n") {
-            Some(length) => &report[..tables + length],
-            None => report.trim_end(),
-        };
+        let (summary, _) = report
+            .split_once("\n\nTASK ")
+            .context("the report has no tasks")?;
         println!("$ {line} | head -n {}\n{summary}", summary.lines().count());
         Ok(report)
     }

@@ -13,7 +13,7 @@ async fn demo_runs_to_its_end() {
     let mut demo = program::Demo::new(programs, cleanup::directory());
     let ports = std::array::from_fn(|_| free_port());
     let report = program::story(&mut demo, ports).await.unwrap();
-    assert!(report.contains("service/web@"), "{report}");
+    assert!(report.contains(" history "), "{report}");
     assert!(!report.contains("swarmmanager.history"), "{report}");
     for line in report.lines() {
         assert!(line.chars().count() <= 120, "{line}");
