@@ -95,9 +95,12 @@ impl Group for Handle {
         let status = self.status();
         // The configuration may be newer than the status, which is published periodically.
         let configuration = self.configuration();
+
         let members = configuration.members().map(|member| {
-            let mut views = status.members.iter();
-            let view = views.find(|view| view.raft_id == member.raft_id);
+            let view = status
+                .members
+                .iter()
+                .find(|view| view.raft_id == member.raft_id);
             MemberView {
                 raft_id: member.raft_id,
                 node_id: member.node_id.clone(),
@@ -121,12 +124,14 @@ impl Group for Handle {
     async fn host_subnets(&self, security: &Arc<SecurityConfig>) -> Vec<IpNet> {
         let mut peers = self.status().members;
         peers.retain(|peer| peer.reachable && peer.raft_id != self.raft_id());
+
         let requests = join_all(peers.into_iter().map(move |peer| {
             tokio::time::timeout(SUBNETS_TIMEOUT, async move {
                 let channel = connect_manager(security, &peer.addr).await.ok()?;
                 Some(fetch_capabilities(channel).await.ok()??.host_subnets)
             })
         }));
+
         let answers = requests.await.into_iter();
         let subnets = answers.flat_map(|answer| answer.ok().flatten().unwrap_or_default());
         let subnets = subnets.filter_map(|subnet| subnet.parse().ok());
@@ -180,11 +185,12 @@ pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
 
 /// Returns true while a migration or a revert is under way, given the nodes with the manager role.
 ///
-/// Only then may another Docker Engine become a manager. An Engine that leads knows none of our rules
-/// for data: after a drain, for example, it starts a database on an empty volume.
+/// Only then may another Docker Engine become a manager. An Engine that leads knows none of our
+/// rules for data: after a drain, for example, it starts a database on an empty volume.
 ///
-/// An Engine counts if it is a raft member, or if it is paired, because a revert promotes the paired
-/// Engines before they join. One that has only just presented the manager token does not count.
+/// An Engine counts if it is a raft member, or if it is paired, because a revert promotes the
+/// paired Engines before they join. One that has only just presented the manager token does not
+/// count.
 pub(super) fn is_migrating(managers: &[Arc<Node>], members: &[MemberView]) -> bool {
     managers.iter().any(|node| {
         is_docker_engine(node)
@@ -224,11 +230,13 @@ pub(crate) fn local_subnets() -> Vec<IpNet> {
         if_addrs::IfAddr::V4(addr) => IpNet::new(addr.ip.into(), addr.prefixlen).ok(),
         if_addrs::IfAddr::V6(_) => None,
     });
-    let mut subnets = Vec::from_iter(subnets.map(|subnet| subnet.trunc()));
-    // Unlike the file `route`, this has every routing table, such as that of a VPN.
+    let mut subnets: Vec<IpNet> = subnets.map(|subnet| subnet.trunc()).collect();
+
+    // Unlike `/proc/net/route`, this file covers every routing table, such as that of a VPN.
     if let Ok(file) = File::open("/proc/thread-self/net/fib_trie") {
         subnets.extend(routes(BufReader::new(file)).take(ROUTES_MAX));
     }
+
     subnets.sort_unstable();
     subnets.dedup();
     subnets
@@ -241,7 +249,7 @@ fn routes(listing: impl BufRead) -> impl Iterator<Item = IpNet> {
         .lines()
         .map_while(Result::ok)
         .filter_map(
-            move |line| match Vec::from_iter(line.split_whitespace())[..] {
+            move |line| match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["|--", leaf] => {
                     address = leaf.to_owned();
                     None

@@ -50,8 +50,8 @@ impl ActiveTerm {
         self.registry.lock().session(&caller.node_id, id)
     }
 
-    /// Adds status updates to the inventory that a node gives after a restore. Returns those about
-    /// tasks that the store has on this node.
+    /// Adds status updates to the list of tasks that a node reports after a restore. Returns the
+    /// updates about tasks that the store has on this node.
     fn collect_inventory(
         &self,
         session: &LiveSession,
@@ -61,12 +61,14 @@ impl ActiveTerm {
         let Some(collector) = &mut *collector else {
             return Ok(updates);
         };
+
         let view = self.store.view(ReadTx::clone);
         let is_paused = restore::phase(&view)?.is_paused();
         let mut known = Vec::new();
         for update in updates {
             let task = view.get::<Task>(&update.task_id)?;
-            if task.is_some_and(|it| task::is_placed(&it) && *it.node_id == *session.node_id) {
+            if task.is_some_and(|task| task::is_placed(&task) && *task.node_id == *session.node_id)
+            {
                 collector.add_known(&update.task_id);
                 known.push(update);
             } else if let Some(status) = &update.status
@@ -79,11 +81,11 @@ impl ActiveTerm {
     }
 
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
-    /// agent does not retry them forever. A task of another node fails the whole request. Also skips
-    /// those that are already stored: an agent reports on all its tasks in every new session.
+    /// agent does not retry them forever. A task of another node fails the whole request. Also
+    /// skips those that are already stored: an agent reports on all its tasks in every new session.
     ///
-    /// A task has few states, so reports that advance it are always stored. *Revisions*, which
-    /// change a status but not its state, are skipped beyond the node's rate limit.
+    /// A task has few states, so reports that advance its state are always stored. Reports that
+    /// only rewrite the status within the same state are skipped beyond the node's rate limit.
     fn validate_reports(
         &self,
         node_id: &Arc<str>,
@@ -100,17 +102,22 @@ impl ActiveTerm {
                 if task.node_id.as_str() != &**node_id {
                     return Err(DispatcherError::ForeignTask);
                 }
-                let (state, stored) = (status.state, task.status());
+
+                let state = status.state;
+                let stored = task.status();
                 if TaskState::try_from(state).is_err() {
                     return Err(DispatcherError::UnknownTaskState { task_id, state });
                 }
                 truncate_status(&mut status, &task);
+
                 let is_revision = state == stored.state;
                 let is_excess = is_revision && self.revisions.blocked_until(&holder).is_some();
-                // A node knows the IDs of its attachments before they are allocated and assigned.
+                // A node knows the task IDs of its network attachments before they are assigned,
+                // but must not report on them until then.
                 if is_excess || stored.state < task::ASSIGNED || !supersedes(&status, stored) {
                     continue;
                 }
+
                 self.revisions.charge(&holder, is_revision.into());
                 reports.push(TaskReport {
                     node_id: Arc::clone(node_id),
@@ -137,17 +144,25 @@ impl DispatcherApi for Dispatcher {
         self.wait_for_start().await;
         let (mut caller, active) = self.accept(&request)?;
         let request = request.into_inner();
-        let (store, id) = (&active.store, caller.node_id.as_str());
-        let node = store.view(|tx| tx.get::<Node>(id));
-        let node = node.map_err(DispatcherError::from)?;
-        let restored = store.view(|view| view.get_record::<RestoredNode>(id));
-        let restored = restored.map_err(DispatcherError::from)?;
+
+        let store = &active.store;
+        let id = caller.node_id.as_str();
+        let node = store
+            .view(|tx| tx.get::<Node>(id))
+            .map_err(DispatcherError::from)?;
+        let restored = store
+            .view(|view| view.get_record::<RestoredNode>(id))
+            .map_err(DispatcherError::from)?;
+
+        // During a restore, record a node that the backup lacks, so that the operator learns of it.
         if node.is_none() && store.view(restore::is_paused) {
             let ip = caller.remote_addr.map(|addr| addr.ip());
             let record = store.update(|tx| restore::record_unknown_node(tx, id, ip));
             // The agent calls again, so a write that fails is repeated.
             let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
         }
+
+        // With autolock, the Engine on a manager's host is served only through that manager.
         if let Some(path) = node.as_deref().and_then(LocalPath::of) {
             if path.carries(&caller, &active.node_id) {
                 // The address of a local connection says nothing about the host.
@@ -159,6 +174,7 @@ impl DispatcherApi for Dispatcher {
                     });
                     let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
                 }
+
                 // An Engine that has had a session since its start is the original, and has merely
                 // picked the wrong manager.
                 if request.session_id.is_empty() {
@@ -169,6 +185,7 @@ impl DispatcherApi for Dispatcher {
                 ));
             }
         }
+
         // An agent without an earlier session has just started, and has no keys to replace.
         let keys = match &restored {
             Some(node) if !node.has_keys && !request.session_id.is_empty() => Keys::OfLostCluster,
@@ -185,6 +202,7 @@ impl DispatcherApi for Dispatcher {
                 &managers,
             )
         };
+
         let session = active.open_session(registration, received_at).await?;
         *session.collector.lock() = restored.map(Collector::new);
         let stream = session.open_stream();
@@ -198,18 +216,23 @@ impl DispatcherApi for Dispatcher {
         let (caller, active) = self.accept(&request)?;
         let mut period = active.jittered_period();
         let deadline = active.heartbeat_deadline(period);
+
         let session_id = &request.get_ref().session_id;
         let session = active.with_registry(|registry| {
-            // A node that has missed a heartbeat is *late*, and shown as disconnected until now.
+            // A node that missed a heartbeat was stored as disconnected, so mark it ready again.
             if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {
                 active.writer.update_node(late_node, NodeUpdate::ready());
             }
+
+            // Once a second host with this identity has gone, clear the warning in the node's
+            // status.
             if registry.forget_silent_copy(&caller.node_id, Instant::now()) {
                 let node_id = caller.node_id.as_str().into();
                 active.writer.update_node(node_id, NodeUpdate::ready());
             }
             registry.session(&caller.node_id, session_id)
         })?;
+
         if let Some(collector) = &mut *session.collector.lock() {
             if let Some(inventory) = collector.record_heartbeat() {
                 active.writer.store_inventory(&session.node_id, inventory);
@@ -228,9 +251,11 @@ impl DispatcherApi for Dispatcher {
         let (caller, active) = self.accept(&request)?;
         let request = request.into_inner();
         let session = active.session(&caller, &request.session_id)?;
+
         let report_count = request.updates.len();
         let updates = active.collect_inventory(&session, request.updates)?;
         let reports = active.validate_reports(&session.node_id, updates)?;
+
         // Makes the end of the term wait for this call.
         let _tracked = active.tracker.token();
         tokio::select! {

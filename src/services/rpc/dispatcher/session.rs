@@ -36,9 +36,9 @@ use crate::storage::{Action, EventBatch, Interest, RecvError, Store, Subscriptio
 /// The network keys of an agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keys {
-    /// Those of this cluster, or none yet.
+    /// The agent has this cluster's current keys, or none yet.
     Current,
-    /// Those from before a restore, which may be newer than the backup's.
+    /// The agent has keys from before a restore, which may be newer than the backup's.
     OfLostCluster,
 }
 
@@ -48,6 +48,7 @@ pub(crate) async fn start(
     session: OpenStream,
     keys: Keys,
 ) -> Result<Feed<SessionMessage>, DispatcherError> {
+    // Agents replace their manager list with ours, so wait until it has a usable address.
     let mut managers = active.managers.clone();
     tokio::select! {
         biased;
@@ -59,6 +60,7 @@ pub(crate) async fn start(
             return Err(DispatcherError::ManagersUnknown);
         }
     }
+
     let (node, events) = read_and_watch_node(&active.store, &session.node_id)?;
     let mut cluster_changes = active.cluster_info.subscribe();
     let cluster = cluster_changes.borrow_and_update().clone();
@@ -74,13 +76,15 @@ pub(crate) async fn start(
         node_changes: events,
     };
     stream.update_managers();
+
     let (feed_sender, feed) = feed();
     active.tracker.spawn(run(session, stream, feed_sender));
     Ok(feed)
 }
 
-/// Returns a stream that gives an Engine no session, but only its list of managers. It may not
-/// know its local path yet. The Engine keeps its `session_id`, which shows that it has not restarted.
+/// Returns a stream that gives an Engine no session, but only a manager list with the address of
+/// the manager on its own host. The Engine keeps its `session_id`, which shows that it has not
+/// restarted.
 pub(crate) async fn redirect(
     active: &ActiveTerm,
     caller: &Caller,
@@ -89,12 +93,14 @@ pub(crate) async fn redirect(
 ) -> Feed<SessionMessage> {
     active.registry.lock().turn_away(&caller.node_id);
     tokio::time::sleep(REDIRECT_DELAY).await;
+
     let mut message = SessionMessage {
         session_id,
         managers: usable_managers(&active.managers.borrow()),
         ..Default::default()
     };
     path.apply(&mut message.managers);
+
     let (feed_sender, feed) = feed();
     feed_sender.end_with(message, DispatcherError::NotLocal);
     feed
@@ -116,6 +122,7 @@ async fn run(
         },
         Err(error) = stream.send_all(&session, &feed_sender) => error,
     };
+
     if matches!(error, DispatcherError::MustDisconnect) {
         stream.update_cluster();
         stream.update_managers();
@@ -142,12 +149,14 @@ impl SessionStream {
     fn message(&self) -> SessionMessage {
         let mut managers = self.managers.clone();
         if let Some(path) = LocalPath::of(&self.node) {
-            // An Engine renews with any listed manager, and backs off for long if that one refuses.
+            // An Engine renews its certificate with any listed manager, and backs off for a long
+            // time if refused. With autolock only its local manager serves it, so list no other.
             if self.cluster.autolock && path.is_needed_for_renewal() {
                 managers.clear();
             }
             path.apply(&mut managers);
         }
+
         let mut node = Node::clone(&self.node);
         presence::fill_node(&mut node);
         SessionMessage {
@@ -172,16 +181,18 @@ impl SessionStream {
         feed_sender: &FeedSender<SessionMessage>,
     ) -> Result<Infallible, DispatcherError> {
         if self.keys == Keys::OfLostCluster {
-            // Boxed, so that other sessions do not hold space for it.
+            // Box the future, so that ordinary sessions do not hold memory for it.
             Box::pin(self.replace_keys(feed_sender)).await?;
         }
+
         if let Some(collector) = &mut *session.collector.lock() {
             collector.record_keys();
         }
         self.send_updates(feed_sender).await
     }
 
-    /// Sends messages without keys during the pause, and then those that lead to the current keys.
+    /// Withholds the network keys while a restored cluster is paused. Then sends the intermediate
+    /// key sets that an Engine needs before it can accept the current keys.
     async fn replace_keys(
         &mut self,
         feed_sender: &FeedSender<SessionMessage>,
@@ -192,6 +203,7 @@ impl SessionStream {
             resumed = wait_for_phase(&store, |phase| !phase.is_paused()) => resumed?,
             Err(error) = self.send_updates(feed_sender) => return Err(error),
         }
+
         for network_bootstrap_keys in network_keys::transition(&self.cluster.network_keys) {
             let message = SessionMessage {
                 network_bootstrap_keys,
@@ -312,8 +324,9 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Bounds a request. The Engine that is paired with `manager_id` has the host that this manager
-    /// advertises. So has a caller without a remote address, which is a manager's own agent.
+    /// Builds a registration, truncating an oversized description. An Engine that is paired with
+    /// `manager_id` gets that manager's advertised host as its address. A caller without a remote
+    /// address is a manager's own agent, and gets its own advertised host.
     pub(crate) fn new(
         caller: &Caller,
         manager_id: Option<&str>,
@@ -365,16 +378,21 @@ impl ActiveTerm {
         let registered = async {
             let permit = Arc::clone(&self.registration_permits).acquire_owned();
             let Ok(permit) = timeout_at(received_at + QUEUE_AGE_MAX, permit).await else {
+                // The node is alive and the delay is ours, so give it time to try again.
                 let deadline = Instant::now() + RECONNECT_TIME;
                 self.registry.lock().extend_deadline(&node_id, deadline);
                 return Err(busy());
             };
             let permit = permit.map_err(|_| DispatcherError::Stopped)?;
+
+            // Use a separate task, so that the registration completes even if the caller
+            // disconnects.
             let work = self
                 .tracker
                 .spawn(Arc::clone(self).register(registration, permit));
             work.await.map_err(|_| DispatcherError::Stopped)?
         };
+
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(DispatcherError::Stopped),
@@ -391,12 +409,16 @@ impl ActiveTerm {
         let node_id = registration.node_id.as_str();
         let node = self.store.view(|tx| tx.get::<Node>(node_id))?;
         let node = node.ok_or(DispatcherError::NodeNotFound)?;
+
         let update = NodeUpdate {
             addr: registration.host.clone(),
             description: registration.description.clone(),
             ..NodeUpdate::ready()
         };
         let (request_number, is_resuming) = self.admit(&registration)?;
+
+        // Resuming a session is exempt from the registration rate limit, so limit separately how
+        // often it may cause a write.
         if updated_node(&node, &update, None).is_some() {
             let holder = Some(Holder::Node(node_id.to_owned()));
             if is_resuming && self.node_changes.blocked_until(&holder).is_some() {
@@ -407,6 +429,7 @@ impl ActiveTerm {
                 tracing::warn!(node_id, "truncated an oversized or unprintable description");
             }
         }
+
         let written = self.writer.update_node_with_ack(node_id, update);
         let Some(Ok(written)) = self.cancel.run_until_cancelled(written).await else {
             return Err(DispatcherError::Stopped);
@@ -415,6 +438,7 @@ impl ActiveTerm {
             self.registry.lock().remove(node_id);
         }
         written?;
+
         let session = self.establish_session(&registration, request_number, is_resuming)?;
         self.counters.registrations.add(1);
         self.rush.lock().record_registration(Instant::now());
@@ -478,6 +502,7 @@ impl ActiveTerm {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let period = self.settings.rate_limit_period;
         let node_id = registration.node_id.as_str();
+
         self.with_registry(|registry| {
             let request_number = registry.next_request_number();
             let is_resuming = registry
@@ -508,6 +533,7 @@ impl ActiveTerm {
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
+
             registry.record_connection(node_id, registration.forwarder.clone(), Instant::now());
             if is_resuming {
                 match registry.session(node_id, &registration.session_id) {
@@ -517,12 +543,14 @@ impl ActiveTerm {
                     Err(error) => return Err(error),
                 }
             }
+
             registry.record_request_if_latest(node_id, request_number)?;
             let (session, was_late_or_down) =
                 registry.register(node_id, registration.source.clone(), deadline);
             if registration.session_id.is_empty() {
                 registry.record_agent_start(node_id, time::now());
             }
+
             if was_late_or_down {
                 // The node was marked late (heartbeat overdue) or down while its registration was
                 // being written.

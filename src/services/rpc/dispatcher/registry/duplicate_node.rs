@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 use crate::api::types::Node;
 
-/// The heartbeats that prove a session alive. One may have been in flight when the node moved.
+/// Number of heartbeats that prove that the existing session is still alive. One is not enough,
+/// because it may have been in flight when the node changed its address.
 const PROVING_HEARTBEATS: u32 = 2;
 /// The time without a call after which a refused host is forgotten. Agents retry within 8 s.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
@@ -55,12 +56,12 @@ pub(crate) enum Verdict {
     Admit,
     /// The session at another address may be alive.
     Wait,
-    /// This call has revealed a copy.
+    /// This call has shown that a second host uses the node's identity.
     Detected(Duplicate),
     Refuse(Duplicate),
 }
 
-/// A caller that was not admitted.
+/// A second host that asked for a session with this node's identity, and was refused.
 enum Rival {
     Suspected { heartbeats_since: u32 },
     Copy(Duplicate),
@@ -71,7 +72,7 @@ enum Rival {
 pub(super) struct Claims {
     /// The address of the latest session, if known.
     holder: Option<String>,
-    /// With the time of its latest call.
+    /// The refused host, and the time of its latest call.
     rival: Option<(Rival, Instant)>,
 }
 
@@ -87,8 +88,8 @@ impl Claims {
         self.rival = Some((Rival::Copy(duplicate), now));
     }
 
-    /// Records a new session. One agent may have called from both addresses, through two managers,
-    /// so this ends a suspicion.
+    /// Records a new session, and clears an unconfirmed suspicion of a second host. A single agent
+    /// may have called from both addresses, through two managers.
     pub(super) fn record_session(&mut self, host: Option<String>) {
         self.holder = host;
         self.rival
@@ -101,14 +102,14 @@ impl Claims {
         }
     }
 
-    /// Forgets a rival that has stopped calling. Returns true if it was a copy.
+    /// Forgets a refused host that has stopped calling. Returns true if it was a confirmed copy.
     pub(super) fn forget_silent_rival(&mut self, now: Instant) -> bool {
         let rival = self.rival.take_if(|(_, at)| now >= *at + FORGET_AFTER);
         matches!(rival, Some((Rival::Copy(_), _)))
     }
 
-    /// Records that the original is known to be at `host`. An earlier verdict for another host, which
-    /// had only been the first to call, is dropped.
+    /// Records that the original is known to be at `host`. An earlier verdict for another host,
+    /// which had only been the first to call, is dropped.
     pub(super) fn confirm_original(&mut self, host: &str) {
         if self
             .duplicate()
@@ -118,9 +119,11 @@ impl Claims {
         }
     }
 
-    /// Judges a caller at `host`. `is_live` is whether the node has a session that seems healthy.
+    /// Decides whether a caller at `host` gets a session. `is_live` is whether the node already has
+    /// a session that seems healthy.
     pub(super) fn judge(&mut self, host: &str, is_live: bool, now: Instant) -> Verdict {
         self.forget_silent_rival(now);
+
         if let Some((Rival::Copy(duplicate), called_at)) = &mut self.rival {
             if host == duplicate.original {
                 return Verdict::Admit;
@@ -130,9 +133,17 @@ impl Claims {
             }
             return Verdict::Refuse(duplicate.clone());
         }
-        let Some(original) = self.holder.clone().filter(|it| is_live && it != host) else {
+
+        let Some(original) = self
+            .holder
+            .clone()
+            .filter(|holder| is_live && holder != host)
+        else {
             return Verdict::Admit;
         };
+
+        // The node may just have changed its address. Only further heartbeats on the existing
+        // session prove that there are two hosts.
         let heartbeats_since = match self.rival {
             Some((Rival::Suspected { heartbeats_since }, _)) => heartbeats_since,
             _ => 0,
@@ -141,6 +152,7 @@ impl Claims {
             self.rival = Some((Rival::Suspected { heartbeats_since }, now));
             return Verdict::Wait;
         }
+
         let copy = host.to_owned();
         let duplicate = Duplicate { original, copy };
         self.set_duplicate(duplicate.clone(), now);

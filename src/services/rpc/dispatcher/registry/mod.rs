@@ -94,7 +94,9 @@ impl Entry {
 
     fn set_presence(&mut self, presence: Presence) {
         self.presence = presence;
-        (self.is_late, self.grace_granted, self.was_turned_away) = (false, false, false);
+        self.is_late = false;
+        self.grace_granted = false;
+        self.was_turned_away = false;
     }
 
     fn end_session(&mut self, reason: EndReason) {
@@ -105,11 +107,12 @@ impl Entry {
 }
 
 fn ensure_entry<'a>(entries: &'a mut HashMap<Arc<str>, Entry>, node_id: &str) -> &'a mut Entry {
-    let new = |node_id: &Arc<str>| Entry {
-        node_id: Arc::clone(node_id),
-        ..Entry::default()
-    };
-    entries.entry(node_id.into()).or_insert_with_key(new)
+    entries
+        .entry(node_id.into())
+        .or_insert_with_key(|node_id| Entry {
+            node_id: Arc::clone(node_id),
+            ..Entry::default()
+        })
 }
 
 /// An index of the entries by deadline.
@@ -203,13 +206,14 @@ impl Registry {
         self.entries.get(node_id)?.claims.duplicate().cloned()
     }
 
-    /// Records the copy of a node that an earlier leader has found.
+    /// Records that an earlier leader has found a second host with this node's identity.
     pub(crate) fn add_duplicate(&mut self, node_id: &str, duplicate: Duplicate, now: Instant) {
         let entry = ensure_entry(&mut self.entries, node_id);
         entry.claims.set_duplicate(duplicate, now);
     }
 
-    /// Forgets the copy of a node if it has stopped calling, and then returns true.
+    /// Forgets a second host with this node's identity if it has stopped calling. Returns whether
+    /// it did.
     pub(crate) fn forget_silent_copy(&mut self, node_id: &str, now: Instant) -> bool {
         let entry = self.entries.get_mut(node_id);
         entry.is_some_and(|entry| entry.claims.forget_silent_rival(now))
@@ -247,6 +251,7 @@ impl Registry {
         deadline: Instant,
     ) -> Result<(), DispatcherError> {
         let entry = ensure_entry(&mut self.entries, node_id);
+
         let is_recent = |at| now - at <= rate_limit_period;
         if !rate_limit_period.is_zero() {
             if !entry.last_admitted_at.is_some_and(is_recent) {
@@ -258,6 +263,7 @@ impl Registry {
             entry.recent_registrations += 1;
             entry.last_admitted_at = Some(now);
         }
+
         // The registration will mark the node ready.
         entry.is_late = false;
         if entry.is_down() {
@@ -296,11 +302,15 @@ impl Registry {
         deadline: Instant,
     ) -> Result<Option<Arc<str>>, DispatcherError> {
         self.session(node_id, session_id)?;
-        let entry = self.entries.get_mut(node_id);
-        let entry = entry.ok_or(DispatcherError::NotRegistered)?;
+        let entry = self
+            .entries
+            .get_mut(node_id)
+            .ok_or(DispatcherError::NotRegistered)?;
+
         self.deadlines.set(entry, Some(deadline));
         entry.claims.record_heartbeat();
-        (entry.grace_granted, entry.was_turned_away) = (false, false);
+        entry.grace_granted = false;
+        entry.was_turned_away = false;
         Ok(std::mem::take(&mut entry.is_late).then(|| Arc::clone(&entry.node_id)))
     }
 
@@ -328,6 +338,7 @@ impl Registry {
         let entry = ensure_entry(&mut self.entries, node_id);
         let session = Arc::new(LiveSession::new(Arc::clone(&entry.node_id)));
         let was_late_or_down = entry.is_late || entry.is_down();
+
         entry.end_session(EndReason::Replaced);
         entry.set_presence(Presence::Registered(Arc::clone(&session)));
         self.deadlines.set(entry, Some(deadline));
@@ -346,7 +357,8 @@ impl Registry {
         self.entries.get(node_id)?.agent_started_at
     }
 
-    /// Records that a node is alive, but must wait for its own manager or its former session.
+    /// Records that a live node was refused a session, which earns it a grace period. The node is
+    /// waiting for the manager on its host, or for its earlier session to end.
     pub(crate) fn turn_away(&mut self, node_id: &str) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             entry.was_turned_away = true;
@@ -381,20 +393,25 @@ impl Registry {
     /// follower has missed a heartbeat, has no open stream, or had to connect again within the
     /// last [`GRACE_PERIODS`].
     pub(crate) fn has_lost_forwarder(&self, node_id: &str, now: Instant, period: Duration) -> bool {
-        let entry = self.entries.get(node_id);
-        let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
-        forwarder.is_some_and(|forwarder| {
-            let reconnected = forwarder
-                .last_admitted_at
-                .max(forwarder.connected_at)
-                .is_some_and(|at| now < at + period * GRACE_PERIODS);
-            // The follower need not be late yet when the first of its nodes expires. With jitter, at
-            // most 1.5 periods then remain until its own deadline, and at least 1.8 if it is alive.
-            let has_missed_heartbeat = forwarder
-                .deadline
-                .is_some_and(|deadline| deadline < now + period * 8 / 5);
-            self.is_missing(&forwarder.node_id) || has_missed_heartbeat || reconnected
-        })
+        let Some(forwarder) = self
+            .forwarding_manager(node_id)
+            .and_then(|id| self.entries.get(id.as_str()))
+        else {
+            return false;
+        };
+
+        let reconnected = forwarder
+            .last_admitted_at
+            .max(forwarder.connected_at)
+            .is_some_and(|at| now < at + period * GRACE_PERIODS);
+
+        // The follower may not be marked late yet when the first of its nodes expires. With jitter,
+        // a failed follower then has at most 1.5 periods until its own deadline, and a live one at
+        // least 1.8.
+        let has_missed_heartbeat = forwarder
+            .deadline
+            .is_some_and(|deadline| deadline < now + period * 8 / 5);
+        self.is_missing(&forwarder.node_id) || has_missed_heartbeat || reconnected
     }
 
     /// Returns whether a node is late or has no open stream.
@@ -425,8 +442,9 @@ impl Registry {
         }
     }
 
-    /// Postpones each deadline that has passed to the node's `extended` one, at most once between two
-    /// heartbeats. Marks these nodes as late and returns them, except those that may be booting.
+    /// Postpones each deadline that has passed to the node's `extended` one, at most once between
+    /// two heartbeats. Marks these nodes as late and returns them, except those that may be
+    /// booting.
     pub(super) fn grant_extra_grace(
         &mut self,
         now: Instant,
@@ -440,14 +458,17 @@ impl Registry {
             if !awaits_heartbeat || entry.grace_granted {
                 continue;
             }
+
             let (deadline, reason) = extended(self, &node_id);
             if deadline <= now {
                 continue;
             }
+
             let entry = ensure_entry(&mut self.entries, &node_id);
             self.deadlines.set(entry, Some(deadline));
             if reason != Reason::ColdStart {
-                (entry.grace_granted, entry.is_late) = (true, true);
+                entry.grace_granted = true;
+                entry.is_late = true;
                 postponed_nodes.push(node_id);
             }
         }
@@ -461,6 +482,7 @@ impl Registry {
         for node_id in self.deadlines.nodes_due_by(now) {
             let entry = ensure_entry(&mut self.entries, &node_id);
             self.deadlines.set(entry, None);
+
             let message = match entry.presence {
                 Presence::Registered(_) => MESSAGE_TIMEOUT,
                 Presence::Unknown => MESSAGE_TIMEOUT_UNKNOWN,
@@ -470,6 +492,7 @@ impl Registry {
                 }
                 Presence::Registering | Presence::Orphaned => continue,
             };
+
             entry.end_session(EndReason::Expired);
             entry.set_presence(Presence::Down);
             // Going down resets the rate limit.
@@ -543,8 +566,9 @@ impl Registry {
 
     /// Ends all sessions and clears the registry.
     pub(crate) fn end_all(&mut self) {
-        // In a fixed order, so that a simulation can be replayed.
-        for mut entry in BTreeMap::from_iter(self.entries.drain()).into_values() {
+        // End the sessions in a fixed order, so that a simulation can be replayed.
+        let sorted: BTreeMap<_, _> = self.entries.drain().collect();
+        for mut entry in sorted.into_values() {
             entry.end_session(EndReason::Stopped);
         }
         self.deadlines.queue.clear();
