@@ -21,11 +21,11 @@ use tracing::{info, warn};
 use super::batching::Pacer;
 use super::counters::Counters;
 use super::deadline::{NodeFacts, Since, deadline};
+use super::reconnect_window::ReconnectWindow;
 use super::registry::duplicate_node::Duplicate;
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
-use super::rush::Rush;
 use super::settings::{
-    AGENT_TIMEOUT, NODE_CHANGES_MAX, PeriodInUse, REVISIONS_MAX, Settings, WRITE_PERIOD,
+    AGENT_TIMEOUT, NODE_CHANGES_MAX, PeriodInUse, STATUS_REWRITES_MAX, Settings, WRITE_PERIOD,
     grace_from_label, jittered_period, registration_time,
 };
 use super::writer::Writer;
@@ -87,7 +87,7 @@ pub(crate) struct ActiveTerm {
     /// Rate limiter shared by all assignment streams.
     pub pacer: Pacer,
     /// Limits how often each node may rewrite a task's status without advancing the task's state.
-    pub revisions: RateLimiter,
+    pub status_rewrites: RateLimiter,
     /// Limits how often each node may change its description or address by resuming its session.
     pub node_changes: RateLimiter,
     /// Limits concurrent registrations.
@@ -105,7 +105,7 @@ pub(crate) struct ActiveTerm {
     /// The nodes that have registered with an earlier leader since the whole cluster restarted.
     /// They have finished booting, and so get no extra grace period for that.
     booted_nodes: HashSet<String>,
-    pub(super) rush: Mutex<Rush>,
+    pub(super) reconnect_window: Mutex<ReconnectWindow>,
     /// This manager's node ID.
     pub node_id: String,
     cluster_id: String,
@@ -137,7 +137,7 @@ impl ActiveTerm {
             assignment_loads: BlockingQueue::new(processors().div_ceil(2)),
             registration_permits: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
             pacer: Pacer::new(writer.backlogged()),
-            revisions: RateLimiter::new(REVISIONS_MAX, WRITE_PERIOD),
+            status_rewrites: RateLimiter::new(STATUS_REWRITES_MAX, WRITE_PERIOD),
             node_changes: RateLimiter::new(NODE_CHANGES_MAX, WRITE_PERIOD),
             settings,
             registry,
@@ -149,7 +149,7 @@ impl ActiveTerm {
             tracker: TaskTracker::new(),
             migration_until: Mutex::default(),
             booted_nodes,
-            rush: Mutex::new(Rush::new(Instant::now(), Duration::ZERO)),
+            reconnect_window: Mutex::new(ReconnectWindow::new(Instant::now(), Duration::ZERO)),
             node_id: term.node_id.clone(),
             cluster_id: term.cluster_id.clone(),
             reset_timer: Notify::new(),
@@ -183,7 +183,8 @@ impl ActiveTerm {
             // nodes' deadlines only now.
             let deadline = self.reconnect_deadline();
             self.registry.lock().extend_deadlines(deadline);
-            *self.rush.lock() = Rush::new(Instant::now(), registration_time(&self.store));
+            *self.reconnect_window.lock() =
+                ReconnectWindow::new(Instant::now(), registration_time(&self.store));
             start_serving();
             tokio::try_join!(self.run_timers(), self.watch_manager_hosts()).map(drop)
         };
@@ -214,7 +215,7 @@ impl ActiveTerm {
 
     /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
     pub(crate) fn heartbeat_deadline(&self, period: Duration) -> Instant {
-        let since = Since::Heartbeat(Instant::now().max(self.rush.lock().end()));
+        let since = Since::Heartbeat(Instant::now().max(self.reconnect_window.lock().end()));
         deadline(&NodeFacts::ordinary(since, period)).0
     }
 
@@ -374,7 +375,7 @@ impl ActiveTerm {
 
             // Continuing registrations may have extended the reconnect window since the deadlines
             // were set.
-            if Instant::now() < self.rush.lock().end() {
+            if Instant::now() < self.reconnect_window.lock().end() {
                 let deadline = self.heartbeat_deadline(period);
                 self.registry.lock().extend_deadlines(deadline);
             }
@@ -451,7 +452,7 @@ impl ActiveTerm {
             let _ = changes.wait_for(|managers| managers.len() > 1).await;
             tokio::time::sleep(self.jittered_period() / 10).await;
 
-            let serving_at = self.rush.lock().end();
+            let serving_at = self.reconnect_window.lock().end();
             let managers = self.managers.borrow().clone();
             let peers = managers.iter().map(WeightedPeer::peer);
             join_all(peers.map(|manager| self.check_host(manager, serving_at))).await;

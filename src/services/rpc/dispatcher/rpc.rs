@@ -110,15 +110,15 @@ impl ActiveTerm {
                 }
                 truncate_status(&mut status, &task);
 
-                let is_revision = state == stored.state;
-                let is_excess = is_revision && self.revisions.blocked_until(&holder).is_some();
+                let is_rewrite = state == stored.state;
+                let is_excess = is_rewrite && self.status_rewrites.blocked_until(&holder).is_some();
                 // A node knows the task IDs of its network attachments before they are assigned,
                 // but must not report on them until then.
                 if is_excess || stored.state < task::ASSIGNED || !supersedes(&status, stored) {
                     continue;
                 }
 
-                self.revisions.charge(&holder, is_revision.into());
+                self.status_rewrites.charge(&holder, is_rewrite.into());
                 reports.push(TaskReport {
                     node_id: Arc::clone(node_id),
                     task_id,

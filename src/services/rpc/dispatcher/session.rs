@@ -441,7 +441,9 @@ impl ActiveTerm {
 
         let session = self.establish_session(&registration, request_number, is_resuming)?;
         self.counters.registrations.add(1);
-        self.rush.lock().record_registration(Instant::now());
+        self.reconnect_window
+            .lock()
+            .record_registration(Instant::now());
         Ok(session)
     }
 

@@ -42,10 +42,10 @@ const RECONNECT_TIME_PER_TASK: Duration = Duration::from_micros(100);
 
 /// Maximum task status updates per node and period that do not advance a task's state. An Engine
 /// sends such an update for each of its tasks after a restart.
-pub(crate) const REVISIONS_MAX: usize = 2_000;
+pub(crate) const STATUS_REWRITES_MAX: usize = 2_000;
 /// The most changes of a node's description or address in a period. A root CA rotation takes three.
 pub(crate) const NODE_CHANGES_MAX: usize = 20;
-/// The period of [`REVISIONS_MAX`] and [`NODE_CHANGES_MAX`].
+/// The period of [`STATUS_REWRITES_MAX`] and [`NODE_CHANGES_MAX`].
 pub(crate) const WRITE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of heartbeat periods without a heartbeat after which a node is marked down.

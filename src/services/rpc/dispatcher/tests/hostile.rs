@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 
-use super::settings::{NODE_CHANGES_MAX, REVISIONS_MAX, WRITE_PERIOD};
+use super::settings::{NODE_CHANGES_MAX, STATUS_REWRITES_MAX, WRITE_PERIOD};
 use super::*;
 use crate::services::model::node_limits::NAME_BYTES_MAX;
 use crate::services::model::node_limits::tests::{
@@ -88,9 +88,9 @@ async fn revisions_are_rate_limited_but_new_states_are_not() {
     let (second, _feed) = harness.register("n2").await;
     let message = |id| harness.get::<Task>(id).status().message.clone();
 
-    let flood = (1..=3 * REVISIONS_MAX).map(|number| running("t1", &number.to_string()));
+    let flood = (1..=3 * STATUS_REWRITES_MAX).map(|number| running("t1", &number.to_string()));
     report_and_flush(&harness, "n1", &first, flood.collect()).await;
-    assert_eq!(message("t1"), REVISIONS_MAX.to_string());
+    assert_eq!(message("t1"), STATUS_REWRITES_MAX.to_string());
     let flood = (1..100).map(|number| running("t1", &number.to_string()));
     let completion = [update("t1", TaskState::Complete)];
     report_and_flush(&harness, "n1", &first, flood.chain(completion).collect()).await;
@@ -169,7 +169,11 @@ async fn repeated_reports_do_not_count_as_revisions() {
     let harness = Harness::leading(Settings::default(), NODES).await;
     harness.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = harness.register("n1").await;
-    for (message, count) in [("started", 1), ("started", REVISIONS_MAX), ("revised", 1)] {
+    for (message, count) in [
+        ("started", 1),
+        ("started", STATUS_REWRITES_MAX),
+        ("revised", 1),
+    ] {
         let updates = vec![running("t1", message); count];
         report_and_flush(&harness, "n1", &session_id, updates).await;
         assert_eq!(harness.get::<Task>("t1").status().message, message);

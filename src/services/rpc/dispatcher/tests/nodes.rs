@@ -65,7 +65,8 @@ async fn slow_registrations_delay_expiry_within_a_limit() {
     let harness = leading_a_large_cluster().await;
     let (silent, absent) = ("n0", "n1999");
     let is_down = |node_id| harness.node_status(node_id).0 == NodeState::Down;
-    // The rush ends after 30 s, although nodes go on registering. The grace of 15 s follows.
+    // The reconnect window ends after 30 s, although nodes go on registering. The grace of 15 s
+    // follows.
     for number in 0..10 {
         assert!(!is_down(silent) && !is_down(absent), "before n{number}");
         harness.register(&format!("n{number}")).await;

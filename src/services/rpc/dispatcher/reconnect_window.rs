@@ -16,16 +16,16 @@ const ESTIMATES_MAX: u32 = 5;
 
 /// The time in which a new leader is busy with registrations.
 #[derive(Debug)]
-pub(super) struct Rush {
+pub(super) struct ReconnectWindow {
     end: Instant,
     latest_end: Instant,
     /// The time without a registration that closes the window.
     quiet_time: Duration,
 }
 
-impl Rush {
-    pub(super) fn new(start: Instant, estimate: Duration) -> Rush {
-        Rush {
+impl ReconnectWindow {
+    pub(super) fn new(start: Instant, estimate: Duration) -> ReconnectWindow {
+        ReconnectWindow {
             end: start + estimate,
             latest_end: start + estimate * ESTIMATES_MAX,
             quiet_time: estimate.min(RECONNECT_TIME),
