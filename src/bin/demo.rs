@@ -172,13 +172,12 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     say("Stop the manager and inspect its state offline");
     demo.kill(survivor, "TERM", Signal::TERM).await?;
     let report = demo.inspect(survivor).await?;
-    for id in tasks.keys() {
-        ensure!(report.contains(id), "task {id} is not on the disk");
-    }
 
     say("Read one of its tables");
-    let rows = demo.run(&format!("swarm-db ls {survivor} service")).await?;
-    ensure!(rows.contains("web"), "the service is not on the disk");
+    let rows = demo.run(&format!("swarm-db ls {survivor} task")).await?;
+    for id in tasks.keys() {
+        ensure!(rows.contains(id), "task {id} is not on the disk");
+    }
 
     say(&format!("Done in {} s", started.elapsed().as_secs()));
     println!("{SUMMARY}");
