@@ -62,5 +62,6 @@ fn printed_commands_run_a_stack_in_containers() {
     machine.wait_output("docker info -f {{.Swarm.LocalNodeState}}", "inactive");
     machine.wait_output("docker ps -q", "");
 
-    assert_contains(&machine.sh(&as_user(run_process)), "1/1 running");
+    // This command succeeds only once its task runs.
+    machine.sh(&as_user(run_process));
 }

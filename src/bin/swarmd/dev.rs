@@ -128,7 +128,7 @@ Preview and deploy a stack file, without constraints to `node.role == manager`:
   {docker} stack deploy -c stack.yml app
   {docker} stack ps app
 
-When you are done, take the Engine out again. This removes the stack's containers:
+When you are done, take the Engine out again. This stops the stack's containers:
   docker swarm leave
 
 Without Docker, the image `host` runs a command as a plain process:
