@@ -73,8 +73,9 @@ pub(crate) fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
         .collect())
 }
 
-/// Chooses among several usable addresses as Docker does, and returns the interface: the only real
-/// device that is up or, on a host without any, the only interface that is none of the `bridges`.
+/// Chooses among several usable addresses as Docker does, and returns the interface. Interfaces
+/// that are down or in `bridges` are skipped, and hardware devices are preferred to virtual ones.
+/// Returns `None` unless exactly one address remains.
 pub(super) fn preferred_interface(bridges: &[String]) -> Option<String> {
     let all = if_addrs::get_if_addrs().ok()?;
     let find = |address: &InterfaceAddress| all.iter().find(|each| each.name == address.interface);
@@ -82,10 +83,12 @@ pub(super) fn preferred_interface(bridges: &[String]) -> Option<String> {
     candidates.retain(|address| {
         find(address).is_some_and(|each| each.is_oper_up() && !bridges.contains(&each.name))
     });
+
     let is_on_device = |address: &InterfaceAddress| find(address).is_some_and(is_device);
     if candidates.iter().any(is_on_device) {
         candidates.retain(is_on_device);
     }
+
     let ip = only_address(&candidates).ok()?;
     let chosen = candidates.into_iter().find(|address| address.ip == ip)?;
     Some(chosen.interface)
@@ -138,6 +141,7 @@ pub fn parse_socket_addr(flag: &'static str, text: &str) -> Result<SocketAddr, A
         text: text.to_string(),
         reason,
     };
+
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address);
     }
@@ -147,6 +151,8 @@ pub fn parse_socket_addr(flag: &'static str, text: &str) -> Result<SocketAddr, A
     if let Ok(ip) = bracketed.unwrap_or(text).parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, DEFAULT_REMOTE_PORT));
     }
+
+    // The host is not an IP address, so it must name an interface.
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) => {
             let port = port
@@ -156,6 +162,7 @@ pub fn parse_socket_addr(flag: &'static str, text: &str) -> Result<SocketAddr, A
         }
         None => (text, DEFAULT_REMOTE_PORT),
     };
+
     let all = all_addresses()
         .map_err(|error| invalid(format!("cannot list the network interfaces: {error}")))?;
     let on_interface = all.iter().filter(|address| address.interface == host);
@@ -190,10 +197,12 @@ pub fn advertise(
 /// the same family can do so through port forwarding. That is assumed if the ports differ, or if
 /// `advertise` is not local and the listener is not on loopback.
 fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress]) -> bool {
-    let (listen_ip, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
+    let listen_ip = listen.ip().to_canonical();
+    let ip = advertise.ip().to_canonical();
     if listen_ip.is_unspecified() {
         return listen_ip.is_ipv6() || ip.is_ipv4();
     }
+
     let is_local = ip.is_loopback() || local.iter().any(|address| address.ip == ip);
     let is_forwarded = advertise.port() != listen.port() || !(is_local || listen_ip.is_loopback());
     listen_ip == ip || (listen_ip.is_ipv4() == ip.is_ipv4() && is_forwarded)
@@ -216,11 +225,13 @@ fn choose_advertise(
                         .to_string(),
             });
         }
+
         if !has_port(text) || address.port() == 0 {
             address.set_port(bound.port());
         }
         return Ok(address);
     }
+
     if !bound.ip().is_unspecified() {
         return Ok(bound);
     }
@@ -262,6 +273,7 @@ pub(crate) fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Op
     if address.is_loopback() || all.iter().any(|local| local.ip == address) {
         return None;
     }
+
     let candidates: Vec<String> = all
         .iter()
         .filter(|local| !local.ip.is_loopback())
@@ -273,6 +285,7 @@ pub(crate) fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Op
     } else {
         candidates.join(", ")
     };
+
     Some(format!(
         "no interface of this machine has the advertised address {address}; unless it is \
          behind NAT, change --advertise-addr. Addresses of this machine: {candidates}"

@@ -77,6 +77,7 @@ impl ChangeHandler {
         if current.root().roots_pem() == roots {
             return;
         }
+
         let replace = || {
             let root = RootCa::from_roots(roots, self.security.clock().now())?;
             anyhow::Ok(self.security.replace_root(root)?)

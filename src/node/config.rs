@@ -43,8 +43,8 @@ pub struct NodeConfig {
     pub network: NetworkConfig,
     /// The duration of one raft tick.
     pub raft_tick: Duration,
-    /// The runtime that sends and receives raft messages. With `None`, they wait among the tasks of
-    /// all nodes, which can cost a leader of thousands its quorum.
+    /// The runtime that sends and receives raft messages. With `None`, raft shares a runtime with
+    /// all node sessions, and thousands of those can delay it until the leader loses its quorum.
     pub raft_runtime: Option<tokio::runtime::Handle>,
     /// The raft leader's heartbeat interval, in ticks.
     pub heartbeat_ticks: u32,
@@ -59,8 +59,8 @@ pub struct NodeConfig {
     pub notifier: Option<Arc<Notifier>>,
     /// The volume and secret plugins of this host.
     pub plugins: Plugins,
-    /// Enables plans. Each starts the running program again with the argument `run-plan`, for which
-    /// it must call [`plan::run`](super::plan::run).
+    /// Enables plans. Each plan runs the current executable as a child process with the argument
+    /// `run-plan`, and the executable must then call [`plan::run`](super::plan::run).
     pub plans: Option<PlanOptions>,
     /// Key-encryption settings.
     pub keys: NodeKeys,

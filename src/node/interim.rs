@@ -1,4 +1,4 @@
-//! What a node serves while its manager cannot run: while it is locked, and while it waits to retry
+//! The servers of a node whose manager cannot run: while it is locked, and while it waits to retry
 //! a failed start, for example on a full disk.
 //!
 //! With its ports closed, such a manager would look lost. Its peers would then advise a forced
@@ -73,6 +73,7 @@ impl StartFailure {
         } else if self.is_disk_full {
             tracing::warn!(retry_in = ?delay, "waiting for disk space");
         }
+
         let wait = tokio::time::timeout(delay, interrupt);
         let control = self.refuse_control_calls(config);
         let refusing = async {
@@ -85,6 +86,7 @@ impl StartFailure {
             output = wait => output.ok(),
             never = refusing => never,
         };
+
         if let Some(control) = control {
             control.stop().await;
         }
@@ -109,6 +111,7 @@ pub(super) async fn refuse_peers(address: SocketAddr, reason: NotServing) {
         tracing::warn!(%address, "cannot listen on the remote port");
         return;
     };
+
     let refuse = |mut stream: TcpStream| async move {
         stream.write_all(&reason.alert()).await?;
         // Closing with unread data would reset the connection, and the alert could be lost.

@@ -53,8 +53,8 @@ pub fn socket_beside(control_socket: &Path) -> PathBuf {
     path.into()
 }
 
-/// Starts serving leave and recovery requests. A bind failure, such as an overlong path, is only logged, because
-/// the node works without this socket.
+/// Starts serving leave and recovery requests. A bind failure, such as an overlong path, is only
+/// logged, because the node works without this socket.
 pub(super) fn serve(
     path: &Path,
     group: Option<u32>,
@@ -116,11 +116,14 @@ pub(super) async fn demote(
             Role::Manager => Err(LeaveError::NotRunning),
         };
     };
+
     let request = request_demotion(channel, credentials.node_id());
     tokio::time::timeout(REQUEST_TIMEOUT, request)
         .await
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response from a leader")))
         .map_err(|status| LeaveError::Demotion(status.message().to_owned()))?;
+
+    // The demotion takes effect when the worker certificate arrives and the manager stops.
     let mut running = running.clone();
     let mut credential_updates = security.subscribe();
     let demoted = async {
@@ -141,6 +144,7 @@ async fn request_demotion(manager: Channel, node_id: &str) -> Result<(), Status>
         if spec.desired_role() == NodeRole::Worker {
             break;
         }
+
         spec.set_desired_role(NodeRole::Worker);
         match update_node(&manager, node).await {
             Err(status) if attempt < DEMOTION_ATTEMPTS && is_version_conflict(&status) => {}

@@ -65,6 +65,7 @@ pub(super) fn resolve_key(
         .handover
         .as_ref()
         .map(|handover| handover.keys());
+
     if let Some(key) = handed_over.and_then(|keys| select_key(dir.path(), &keys).ok()) {
         tracing::info!("unlocked by the previous process");
         config.keys.unlock_key = Some(key);
@@ -140,12 +141,14 @@ impl LockedServer {
         let peers = peers.into_iter().map(|peer| peer.addr).collect();
         let collector =
             Collector::locked(static_status(dir.path()), peers, config.notifier.clone());
+
         let routes = routes(LockedAdmin {
             dir: dir.path().to_owned(),
             started: Instant::now(),
             keys: sender,
         });
         let control = serve_control_socket(config, routes.add_service(collector.server()))?;
+
         let binding = Listeners::bind(config.metrics, config.ui);
         let cancel = control.stopping.clone();
         let remote = tokio::spawn(
@@ -161,6 +164,7 @@ impl LockedServer {
                 Err(error) => tracing::warn!(%error, "cannot serve monitoring while locked"),
             }
         });
+
         tracing::warn!(
             socket = %config.control_socket.display(),
             "node is locked, and needs a valid unlock key: run `swarmctl unlock`, or start it with \
@@ -243,12 +247,14 @@ impl Admin for LockedAdmin {
         let text = Zeroizing::new(request.into_inner().unlock_key);
         let keys = UnlockKey::parse_all(&text);
         let keys = keys.map_err(|error| Status::invalid_argument(error.to_string()))?;
+
         let dir = self.dir.clone();
         let key = blocking(move || select_key(&dir, &keys)).await;
         let key = key.map_err(|error| {
             tracing::warn!("rejected wrong unlock key");
             Status::permission_denied(error.to_string())
         })?;
+
         // If the channel is full, a concurrent request has already unlocked the node.
         let _ = self.keys.try_send(key);
         Ok(Response::new(UnlockResponse {}))

@@ -70,12 +70,13 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
         dir.has_raft_data() || join_addr.is_some(),
         "this manager has no raft data, and already joins at its next start"
     );
+
     let join_addr = join_addr.map(addresses::with_default_port);
     let known = remotes::load(&dir.state_json()).unwrap_or_default();
     let (itself, others): (Vec<_>, Vec<_>) = known
         .into_iter()
         .partition(|remote| remote.node_id == own.node_id);
-    let mut managers = Vec::from_iter(others.into_iter().map(|remote| remote.addr));
+    let mut managers: Vec<String> = others.into_iter().map(|remote| remote.addr).collect();
     if let Some(addr) = &join_addr {
         let authority = addr.parse::<http::uri::Authority>();
         ensure!(
@@ -88,18 +89,21 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
         );
         managers = vec![addr.clone()];
     }
+
     ensure!(
         !managers.is_empty(),
         "this manager knows no other, so its data may be the only copy; name one with \
          --join-addr, or, {}",
         Remedy::Salvage.advice(dir.path())
     );
+
     // The empty log of a join that never received an entry must not displace a quarantined copy.
     let watermark = WatermarkFile::read(&dir.raft_watermark());
     if Marker::JoinPending.is_set(&dir)? && watermark.is_ok_and(|mark| mark.last.index == 0) {
         quarantine::erase_raft_data(&dir)?;
     }
-    // The marker comes first, so that the node never finds itself without both.
+
+    // Set the marker first, so that a crash never leaves the node with neither data nor marker.
     Marker::JoinPending.set(&dir, &join_addr.unwrap_or_default())?;
     let copy = dir
         .has_raft_data()
@@ -132,6 +136,8 @@ pub fn salvage(
     } else if own.is_some_and(|own| own.role == Some(Role::Manager)) && is_intact(&dir, keys) {
         bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
     }
+
+    // Build and verify the result in a staging directory before it replaces any data.
     let staging = dir.quarantine().join(STAGING_DIR);
     let remove_staging = || remove_directory(&staging).context("cannot remove partial data");
     remove_staging()?;
@@ -140,6 +146,7 @@ pub fn salvage(
             let salvaged = StateDir::open(&staging)?;
             verify(&salvaged, keys)?;
             let preview = preview(&salvaged, keys)?;
+
             Marker::ForceFlagUsed.clear(&dir)?;
             let replaced = quarantine::replace(&dir, &salvaged)?;
             let original = copy
@@ -152,6 +159,7 @@ pub fn salvage(
                 preview,
             })
         });
+
     remove_staging()?;
     result
 }
@@ -353,6 +361,7 @@ fn has_whole_history(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<bool>
     if !dir.has_raft_data() {
         return Ok(false);
     }
+
     let ring = data_keys(dir, keys)?;
     let options = RaftStoreOptions::default();
     // A corrupt log may open as a shorter one.
@@ -395,10 +404,12 @@ fn rebuild(
     let own = read_subject(source.path())
         .context("cannot read the node's certificate; run `swarm-db renew-certs` first")?;
     let ring = data_keys(source, keys)?;
+
     create_dir(staging)?;
     let target = StateDir::open(staging)?;
     quarantine::copy_files(&source.certificates(), &target.certificates())
         .context("cannot copy the certificates")?;
+
     let written = last_write(source).and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
     let mut identity = Identity::new(0, &own.node_id, &own.organization, "");
     identity.created_unix_s = written.map_or(identity.created_unix_s, |age| age.as_secs());
@@ -408,6 +419,7 @@ fn rebuild(
         replay_until(log, store, end).map_err(|error| error.to_string())
     })?;
     drop(target);
+
     if own.role != Some(Role::Manager) {
         renew_certificate(staging, None, keys, passphrases, &Clock::system())?;
     }

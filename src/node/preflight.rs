@@ -66,8 +66,8 @@ pub(crate) enum IdentityState {
     Quarantined,
 }
 
-/// Locks the state directory of a node that is about to start. Refuses a quarantined copy: the node
-/// that made it erases it, and every write since, when newer copies displace it.
+/// Locks the state directory of a node that is about to start. Refuses a quarantined copy, because
+/// the node that made the copy garbage-collects it, along with anything written there since.
 pub(crate) fn open_state_dir(path: &Path) -> Result<StateDir, PreflightError> {
     if quarantine::is_quarantined_copy(path) {
         return Err(PreflightError::QuarantinedCopy(path.to_owned()));
@@ -167,6 +167,7 @@ fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>,
     {
         return Ok(None);
     }
+
     let read = || -> Result<_, ManagerError> {
         let ring = security.key_file().deks().ring();
         let ring = ring.map_err(ManagerError::key)?;

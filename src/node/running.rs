@@ -79,6 +79,7 @@ impl Node {
         };
         let renewer = Renewer::new(security.clone(), Arc::new(managers));
         let renew = renewer.trigger();
+
         let supervisor = Supervisor {
             config: config.clone(),
             state_dir: state_dir.clone(),
@@ -96,6 +97,7 @@ impl Node {
         };
         fail::fail_point!("node::agent");
         tokio::spawn(renewer.run(cancel.clone()));
+
         let dialer = Arc::new(NodeDialer {
             security: security.clone(),
             loopback_source: None,
@@ -119,17 +121,20 @@ impl Node {
             // A node that has joined before skips a manager of another cluster instead of failing.
             fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
         });
+
         let changes = ChangeHandler {
             security: security.clone(),
             renew,
         };
         tokio::spawn(changes.run(agent.changes(), cancel.clone()));
+
         let (failure, failed) = watch::channel(None);
         let supervision = tokio::spawn(async move {
             if let Err(error) = supervisor.run(manager).await {
                 failure.send_replace(Some(Arc::new(error)));
             }
         });
+
         Ok(Node {
             agent,
             running: manager_rx,
@@ -188,6 +193,7 @@ impl Node {
         if let Err(error) = self.stop().await {
             tracing::warn!(%error, "node did not stop cleanly");
         }
+
         if force {
             blocking(move || super::locked::erase_or_quarantine(&state_dir)).await?;
         } else {
@@ -241,18 +247,20 @@ pub(super) async fn checked_identity(
         preflight::check_recoverable(state_dir)?;
         return Ok((load_identity(config, state_dir, request).await?, false));
     }
+
     if !has_certificate(state_dir.path()) {
         if config.join_addr.is_none() && Marker::JoinPending.is_set(state_dir)? {
             return Err(PreflightError::JoinPending.into());
         }
         return Ok((load_identity(config, state_dir, None).await?, true));
     }
+
     let security = load_identity(config, state_dir, None).await?;
     if let (Some(addr), Some(token)) = (&config.join_addr, &config.join_token) {
         let addr = addresses::with_default_port(addr);
         let token = JoinToken::parse(token).map_err(StartError::Token)?;
-        let state = preflight::check_join_flags(state_dir, &security, &addr, &token);
-        if state.await? == IdentityState::Quarantined {
+        let state = preflight::check_join_flags(state_dir, &security, &addr, &token).await?;
+        if state == IdentityState::Quarantined {
             return Ok((load_identity(config, state_dir, None).await?, true));
         }
     }
@@ -295,6 +303,7 @@ fn known_managers(
         };
         return Ok(SharedRemotes::new(initial));
     };
+
     let remotes = SharedRemotes::new([Remote::at(addresses::with_default_port(addr))]);
     if !is_new_identity {
         // Ignore an unreadable list, because `--join-addr` is the remedy for one.

@@ -65,12 +65,14 @@ impl Fleet {
         let root = join::download_root(&manager, Some(&token.digest), &clock)
             .await
             .context("cannot get the root certificates of the cluster")?;
+
         let context = JoinContext {
             config: &config,
             first_node_remotes: SharedRemotes::new([Remote::at(config.join_addr.clone())]),
             root,
             clock,
         };
+
         let nodes = futures::stream::iter(0..config.count).map(|number| context.join(number));
         let mut nodes = nodes.buffer_unordered(MAX_CONCURRENT_JOINS);
         let mut fleet = Fleet {
@@ -109,6 +111,7 @@ impl JoinContext<'_> {
         let name = format!("{}{number}", self.config.name);
         let failure = || format!("simulated node {name} cannot join");
         let security = self.identity().await.with_context(failure)?;
+
         // Each node has its own manager list, and so must detect a failed manager by itself.
         let remotes = if number == 0 {
             self.first_node_remotes.clone()
@@ -126,7 +129,8 @@ impl JoinContext<'_> {
             ..Executor::Sim.describe()
         });
         let id = security.current().node_id().to_owned();
-        // Like real nodes, each has its own address, since managers limit the handshakes of one.
+
+        // Give each node its own source address, because managers limit handshakes per address.
         let source = Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + u32::try_from(number)?);
         let dialer = NodeDialer {
             security,
@@ -139,6 +143,7 @@ impl JoinContext<'_> {
             description,
             fail_if_untrusted: false,
         });
+
         agent.ready().await.with_context(failure)?;
         Ok(SimNode { id, agent })
     }

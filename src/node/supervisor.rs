@@ -84,7 +84,7 @@ pub(crate) struct Supervisor {
     pub cancel: CancellationToken,
 }
 
-/// The occasion of a manager start.
+/// The trigger of a manager start.
 #[derive(PartialEq)]
 enum StartReason {
     /// The node starts. Only then may it create a cluster.
@@ -121,8 +121,10 @@ impl Supervisor {
         if self.security.current().role() != Role::Worker {
             return Ok(());
         }
+
         self.security.set_epoch(None);
-        let (state_dir, key_file) = (self.state_dir.clone(), self.security.key_file().clone());
+        let state_dir = self.state_dir.clone();
+        let key_file = self.security.key_file().clone();
         blocking(move || {
             if state_dir.has_raft_data() {
                 quarantine::create(&state_dir, Scope::RaftData)?;
@@ -156,6 +158,7 @@ impl Supervisor {
             self.give_up_raft_data(Disposal::Erase).await?;
             result = self.start(StartReason::Later).await;
         }
+
         match result {
             Err(NodeError::Manager(ManagerError::Join(JoinGroupError::Demoted))) => {
                 self.give_up_raft_data(Disposal::Erase).await?;
@@ -174,10 +177,12 @@ impl Supervisor {
         let remote = bind_remote(config.listen_remote).await?;
         let bound = remote.local_addr().unwrap_or(config.listen_remote);
         let advertise = addresses::advertise(configured, bound, &usable)?;
+
         let all = addresses::all_addresses().map_err(NodeError::Interfaces)?;
         if let Some(hint) = addresses::non_local_warning(advertise.ip(), &all) {
             tracing::warn!("{hint}");
         }
+
         let managers = self.other_managers();
         let request = match reason {
             StartReason::Recovery(request) => Some(request),
@@ -187,6 +192,7 @@ impl Supervisor {
         let can_bootstrap = reason == StartReason::NodeStart
             && managers.is_empty()
             && self.security.current().root().can_sign();
+
         let manager_config = ManagerConfig {
             state_dir: self.state_dir.clone(),
             security: self.security.clone(),
@@ -214,6 +220,7 @@ impl Supervisor {
             renew: self.renew.clone(),
             stop: self.cancel.clone(),
         };
+
         let manager = Manager::start(manager_config, request).await?;
         self.running.send_replace(Some(RunningManager {
             store: manager.store().clone(),
@@ -260,10 +267,12 @@ impl Supervisor {
                 }
             };
             backoff.reset();
+
             let reason = self.wait_for_stop(&manager).await;
             self.running.send_replace(None);
             let is_rolled_back = manager.member().status().is_rolled_back;
             let stopped = manager.stop().await;
+
             match reason {
                 StopReason::Shutdown => return Ok(stopped?),
                 StopReason::Failed(error) => {
@@ -283,6 +292,7 @@ impl Supervisor {
                 }
             }
         }
+
         // The node may stop before the loop has taken over the initial manager.
         if let Some(manager) = initial {
             self.running.send_replace(None);
@@ -298,7 +308,8 @@ impl Supervisor {
         if failure.is_disk_full {
             backoff.reset();
         }
-        let (config, delay) = (&self.config, backoff.next_delay());
+        let config = &self.config;
+        let delay = backoff.next_delay();
         tracing::error!(error = %failure.message, retry_in = ?delay, "cannot start manager");
         failure
             .wait_to_retry(config, config.listen_remote, delay, self.cancel.cancelled())
@@ -365,15 +376,17 @@ impl Supervisor {
 
     /// Gives up the raft data of a member that its group has removed.
     ///
-    /// A worker certificate follows from a later entry than the removal, so a quorum of the
-    /// remaining managers then holds the whole log, unless a disk was rolled back. A member that
-    /// never caught up was part of no quorum.
+    /// The data is erased only if it cannot be the last copy of a write, and quarantined otherwise.
+    /// The role changes in a later log entry than the removal. A worker certificate thus proves
+    /// that a quorum of the remaining managers holds this member's whole log, unless a disk was
+    /// rolled back. A member that never caught up was part of no quorum, so its data can go too.
     async fn after_removal(&self, is_rolled_back: bool) -> Result<(), NodeError> {
         if is_rolled_back {
             self.give_up_raft_data(Disposal::Quarantine).await?;
         } else if Marker::JoinPending.is_set(&self.state_dir)? {
             self.give_up_raft_data(Disposal::Erase).await?;
         }
+
         self.await_demotion().await;
         if self.state_dir.has_raft_data() {
             if self.security.current().role() == Role::Worker {
@@ -384,6 +397,7 @@ impl Supervisor {
                 self.give_up_raft_data(Disposal::Quarantine).await?;
             }
         }
+
         self.quarantine_raft_data_if_worker().await
     }
 

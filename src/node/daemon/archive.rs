@@ -25,12 +25,12 @@ use crate::storage::dir::safety::Marker;
 use crate::storage::dir::staging::Staging;
 use crate::storage::dir::state_dir::StateDir;
 
-/// The time after which a silent manager counts as lost, as in any forced recovery.
+/// The time after which an unresponsive manager counts as lost, as in any forced recovery.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The most addresses that are probed.
 const PROBES_MAX: usize = 64;
 
-/// A verified backup in the Engine's swarm directory, of a cluster whose managers are all silent.
+/// A verified backup in the Engine's swarm directory. No manager of its cluster responds.
 pub(super) struct Archive {
     backup: Backup,
 }
@@ -44,10 +44,12 @@ impl Archive {
         let Some(backup) = blocking(move || open(&swarm_dir, &state_dir)).await? else {
             return Ok(None);
         };
+
         // The Engine may know of managers that have joined since the backup.
         let members = backup.manifest.members.iter();
         let mut addrs = BTreeSet::from_iter(known_managers);
         addrs.extend(members.map(|member| member.address.clone()));
+
         let probes = addrs.iter().take(PROBES_MAX);
         let answers =
             join_all(probes.map(|addr| runs_manager(addr, &backup.header.cluster_id))).await;
@@ -93,6 +95,7 @@ impl Archive {
         let ring = NodeKey::of_backup(backup, &[])?.ring()?;
         let staging = restore_in(backup, dir, &ring, &mut |_| ControlFlow::Continue(()))?;
         let adopted = adopt_address(staging.path(), &backup.manifest.addresses())?;
+
         let created = backup.header.created_unix_s.to_string();
         Marker::PausePending.set(&StateDir::open(staging.path())?, &created)?;
         Ok((staging, adopted))
@@ -115,6 +118,7 @@ fn open(swarm_dir: &Path, state_dir: &Path) -> anyhow::Result<Option<Backup>> {
         backup.verify(&mut |_| ControlFlow::Continue(()))?;
         Ok(backup)
     });
+
     let damage = match verified {
         Ok(backup) if backup.manifest.locked => {
             return Err(encrypted_error(swarm_dir, state_dir, "--unlock-key-file"));
@@ -127,6 +131,7 @@ fn open(swarm_dir: &Path, state_dir: &Path) -> anyhow::Result<Option<Backup>> {
         Err(BackupError::Incomplete { reason, .. }) => reason,
         Err(error) => return Err(error).context("cannot restore Docker's swarm directory"),
     };
+
     bail!(
         "cannot restore {}: it is damaged or incomplete ({damage}); remove it, and unpack the \
          archive again or unpack an earlier one",

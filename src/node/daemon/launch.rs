@@ -72,11 +72,12 @@ impl Launch {
         self.set_node_options(node)?;
         self.advertise_by_default(default_advertise_addr);
         if self.check_advertise_addr().is_err() {
-            // Unlike its address, the name still holds after the host is renumbered.
+            // Save the interface's name, which stays valid if the host's address changes.
             self.advertise_by_default(addresses::preferred_interface(bridges));
         }
         self.check_advertise_addr()?;
         self.check_monitoring_ports()?;
+
         self.config.keys.autolock |= cluster.autolock;
         let network = &mut self.config.network;
         if !cluster.address_pools.is_empty() {
@@ -87,6 +88,7 @@ impl Launch {
             let pools = cluster.address_pools.iter().map(parse);
             network.default_address_pool = pools.collect::<Result<_>>()?;
         }
+
         // The Docker CLI always sends a size; its default must not override the daemon's flag.
         if !cluster.address_pools.is_empty()
             || !matches!(cluster.subnet_size, 0 | DEFAULT_SUBNET_SIZE)
@@ -96,6 +98,7 @@ impl Launch {
         if cluster.data_path_port != 0 {
             network.data_path_port = cluster.data_path_port;
         }
+
         network
             .validate()
             .map_err(|error| Error::internal(error.to_string()))?;
@@ -123,6 +126,7 @@ impl Launch {
     ) -> Result<Launch> {
         self.set_node_options(node)?;
         self.advertise_by_default(default_advertise_addr);
+
         if managers.is_empty() {
             return Err(Error::invalid("at least 1 RemoteAddr is required to join"));
         }
@@ -132,11 +136,13 @@ impl Launch {
                 return Err(Error::invalid(format!("invalid remoteAddr {manager:?}")));
             }
         }
+
         if token.is_empty() {
             let reason = "A valid join token is necessary to join this cluster";
             return Err(tonic::Status::invalid_argument(reason).into());
         }
         JoinToken::parse(&token).map_err(|error| Error::internal(error.to_string()))?;
+
         self.check_monitoring_ports()?;
         self.config.join_token = Some(token);
         match find_manager(managers).await? {
@@ -167,8 +173,8 @@ impl Launch {
         self.check_advertise_addr().map(drop)
     }
 
-    /// Has the cluster forget the node that `docker swarm join` created, and returns whether it did.
-    /// The leader refuses that for a raft member.
+    /// Asks the leader to remove the node that `docker swarm join` created, and returns whether it
+    /// did. The leader refuses if the node is already a raft member.
     pub(crate) async fn withdraw(&self, security: &SecurityConfig) -> bool {
         let Some(addr) = &self.settings.join_addr else {
             return false;
@@ -177,6 +183,7 @@ impl Launch {
             let mut nodes = NodesClient::new(connect_manager(security, addr).await?);
             anyhow::Ok(nodes.withdraw_node(WithdrawNodeRequest {}).await?)
         };
+
         let result = tokio::time::timeout(WITHDRAW_TIMEOUT, call).await;
         let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
         result
@@ -216,6 +223,7 @@ impl Launch {
         if listen_addr != CLIENT_DEFAULT_LISTEN_ADDR {
             self.settings.listen_addr = Some(listen_addr);
         }
+
         if !node.advertise_addr.is_empty() {
             self.settings.advertise_addr = Some(node.advertise_addr);
             // The operator may name a former address that is now forwarded to this host.
@@ -225,6 +233,7 @@ impl Launch {
             check_data_path_addr(&node.data_path_addr)?;
             self.settings.data_path_addr = Some(node.data_path_addr);
         }
+
         self.config.availability = node.availability.unwrap_or(self.config.availability);
         Ok(())
     }
@@ -251,8 +260,9 @@ impl Launch {
     }
 }
 
-/// Returns the port of `manager`, unless it runs on this host. Firewalls are open for that port, and
-/// in a migrated cluster the default one must stay free for an Engine that is promoted again.
+/// Returns the port of `manager` for this node to listen on too, unless `manager` runs on this
+/// host. Firewalls are already open for that port. In a migrated cluster, the default port must
+/// also stay free for an Engine that is promoted again.
 fn port_to_share(manager: &str, source: IpAddr) -> Option<u16> {
     let addr = manager.parse::<SocketAddr>();
     if source.is_loopback() || addr.is_ok_and(|addr| addr.ip() == source) {
@@ -276,10 +286,12 @@ async fn reason_not_serving(manager: &str) -> Option<NotServing> {
     response.ok()?.err()?.not_serving()
 }
 
-/// Returns the first manager that serves, and our source address on the route to it. Returns
-/// `None` if none does but one is silent, and fails if all refuse. Tries at most [`MAX_JOIN_ADDRS`].
+/// Returns the first manager that serves, and our source address on the route to it. If no manager
+/// serves, returns `None` when a connection timed out, and fails when all were refused. Tries at
+/// most [`MAX_JOIN_ADDRS`].
 pub(super) async fn find_manager(managers: &[String]) -> Result<Option<(String, IpAddr)>> {
-    let (mut failures, mut is_any_silent) = (Vec::new(), false);
+    let mut failures = Vec::new();
+    let mut is_any_silent = false;
     for manager in managers.iter().take(MAX_JOIN_ADDRS) {
         let addr = addresses::with_default_port(manager);
         let connect = async {
@@ -296,6 +308,7 @@ pub(super) async fn find_manager(managers: &[String]) -> Result<Option<(String, 
             Err(error) => failures.push(format!("{addr}: {error}")),
         }
     }
+
     if is_any_silent {
         return Ok(None);
     }

@@ -184,19 +184,24 @@ impl Daemon {
         daemon: DaemonConfig,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Daemon> {
-        // The command that began the restore can be repeated only if this process runs. Without
-        // `wait_for_init`, the empty directory would become a new cluster.
+        // Discard an interrupted restore, so that this process starts and the operator can repeat
+        // the command. That is safe only with `wait_for_init`: otherwise the empty directory would
+        // become a new cluster.
         if daemon.wait_for_init {
             discard_interrupted(&config.state_dir)?;
         }
         let state_dir = Arc::new(open_state_dir(&config.state_dir)?);
+
         let status = watch::Sender::new(LocalNode::default());
         if locked::has_node(&state_dir) || !daemon.wait_for_init {
             status.send_modify(|status| status.state = NodeState::Pending);
         }
         let (lifecycle, commands) = Lifecycle::channel();
         let engine = daemon.engine_socket.map(Upstream::engine);
-        let (mut api, mut api_paths, mut api_servers) = (None, Vec::new(), Vec::new());
+
+        let mut api = None;
+        let mut api_paths = Vec::new();
+        let mut api_servers = Vec::new();
         for socket in daemon.api_sockets {
             let ListenerSetting { address, scope, .. } = socket.setting.clone();
             let name = match address.path() {
@@ -205,6 +210,7 @@ impl Daemon {
             };
             let listener = listen(socket, engine.iter().map(Upstream::socket))
                 .with_context(|| format!("cannot serve the Docker API at {address}"))?;
+
             let api = api.get_or_insert_with(|| Api::new(status.subscribe(), lifecycle.clone()));
             let capacity = match scope {
                 Some(_) => {
@@ -217,10 +223,12 @@ impl Daemon {
             api_servers.push(AbortOnDropHandle::new(tokio::spawn(server)));
             api_paths.extend(address.path().map(Path::to_owned));
         }
+
         let engine = engine.map(|engine| engine.without_starting(daemon.engine_unit));
         if let Some(engine) = &engine {
             config.plugins = config.plugins.with_engine(Arc::new(engine.clone()));
         }
+
         Ok(Daemon {
             config,
             wait_for_init: daemon.wait_for_init,
@@ -266,6 +274,7 @@ impl Daemon {
             let servers = sockets.map(|(path, group)| {
                 leave::serve(&path, group, security.clone(), self.lifecycle.clone())
             });
+
             let result = self.run_phases(flag).await;
             for server in servers.into_iter().flatten() {
                 server.stop().await;
@@ -296,7 +305,9 @@ impl Daemon {
     async fn first_phase(&self, mut flag: Option<RecoveryRequest>) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
-        // Ignoring the flag must not lead to a new, empty cluster.
+
+        // `--force-new-cluster` acts once, and is ignored until a start without it. The exception
+        // is an empty directory, where ignoring the flag would create a new, empty cluster.
         let would_bootstrap =
             !locked::has_node(&self.state_dir) && config.join_addr.is_none() && !self.wait_for_init;
         if flag.is_none() {
@@ -308,11 +319,13 @@ impl Daemon {
             );
             flag = None;
         }
+
         if flag.is_some()
             && let Some(archive) = self.find_archive().await?
         {
             self.restore_archive(archive, None).await?;
         }
+
         let settings = if locked::has_node(&self.state_dir) {
             Settings::load(&self.state_dir)?
         } else if self.wait_for_init && flag.is_none() {
@@ -320,6 +333,7 @@ impl Daemon {
         } else {
             Settings::default()
         };
+
         let launch = Launch::new(config, settings);
         if launch.config.keys.unlock_key.is_none() && locked::is_locked(&self.state_dir) {
             return Ok(Phase::Locked(launch.into(), flag));
@@ -421,11 +435,13 @@ impl Daemon {
     async fn plan_new_node(&self, command: Command) -> Result<Launch, Error> {
         // A failed start erases the directory, so it must not hold files copied in since startup.
         self.require_no_node()?;
+
         let launch = Launch::new(self.config.clone(), Settings::default());
         let mut launch = launch.without_one_shot_options();
         if !launch.config.keys.autolock {
             launch.config.keys.unlock_key = None;
         }
+
         let mut default_addr = None;
         match command {
             Command::Init(node, cluster) => {
@@ -435,6 +451,7 @@ impl Daemon {
                     default_addr = pairing.default_advertise_addr().await;
                     bridges = pairing.named_bridges().await;
                 }
+
                 let launch = launch.init(node, cluster, default_addr, &bridges)?;
                 // This marker keeps a removed node from creating a cluster by accident. `init` asks
                 // for one explicitly.
@@ -452,6 +469,7 @@ impl Daemon {
                     pairing.check_reachable().await.map_err(unavailable)?;
                     default_addr = pairing.default_advertise_addr().await;
                 }
+
                 let launch = launch.join(node, &managers, token, default_addr).await?;
                 if let Some(pairing) = &self.pairing
                     && pairing.is_manager().await
@@ -480,6 +498,7 @@ impl Daemon {
             launch.config.keys.unlock_key = Some(key);
             Phase::start(launch, reply, OnFailure::Keep).with_recovery(flag)
         };
+
         let next = loop {
             let command = tokio::select! {
                 Some(key) = server.wait_for_key() => break unlocked(key, None),
@@ -495,6 +514,7 @@ impl Daemon {
                 Some((command, reply)) => send_error(reply, self.rejection(&command)),
             }
         };
+
         server.stop().await;
         Ok(next)
     }
@@ -520,6 +540,8 @@ impl Daemon {
         } = start;
         self.set_state(NodeState::Pending);
         let is_new_node = !locked::has_node(&self.state_dir);
+
+        // A forced leave or a shutdown cancels the start, which may be waiting for a manager.
         let cancel = CancellationToken::new();
         let started = {
             let mut starting = pin!(self.start_node(&mut launch, recovery, &cancel));
@@ -535,6 +557,7 @@ impl Daemon {
                 }
             }
         };
+
         let error = match started {
             Ok(node) => {
                 // Unlocking must not wait for a quorum: the other managers may still be locked.
@@ -545,8 +568,10 @@ impl Daemon {
             }
             Err(error) => error,
         };
+
         cancel.cancel();
-        // A retry would let the flag act as soon as the other managers are down.
+        // Exit if `--force-new-cluster` was refused. A retry would force the recovery unattended,
+        // as soon as the other managers happen to be down.
         if recovery == Some(RecoveryRequest::Flag) {
             return Err(error);
         }
@@ -562,9 +587,12 @@ impl Daemon {
         let waited = cancel.run_until_cancelled(launch.wait_for_manager()).await;
         waited.context("the join was cancelled")??;
         launch.settings.apply(&mut launch.config, &self.state_dir);
+
         // A worker needs the space too, because it may be promoted at any time.
         ballast::require_space(&self.state_dir, OPEN_BYTES_MIN)?;
-        let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
+
+        let mut config = launch.config.clone();
+        let dir = self.state_dir.clone();
         // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
         // schedule containers on this `swarmd` node.
         if !locked::has_node(&dir)
@@ -574,15 +602,19 @@ impl Daemon {
             launch.settings.initial_availability = Some(config.availability.into());
             config.availability = Availability::Drain;
         }
+
         if let Ok(addr) = launch.check_advertise_addr() {
             launch.settings.record_advertised(addr.ip());
         }
         launch.settings.save(&dir)?;
+
         let identity = cancel.run_until_cancelled(checked_identity(&config, &dir, recovery));
         let identity = identity.await.ok_or(NodeError::Interrupted)??;
         let started = Node::start_in(config, dir, identity.clone(), recovery, cancel.clone()).await;
         let (security, is_new) = identity;
-        // After a shutdown, the next start continues the join.
+
+        // Undo a failed join, so that the cluster keeps no stray node. A join that was interrupted
+        // by a shutdown is kept, because the next start continues it.
         if started.is_err()
             && is_new
             && !self.shutdown.is_cancelled()
@@ -603,11 +635,13 @@ impl Daemon {
     ) -> anyhow::Result<Phase> {
         let failure = StartFailure::new(&error, &self.state_dir);
         let can_wait = self.wait_for_init || failure.is_disk_full || failure.awaits_recovery;
+
         // Unlocking a restored backup has succeeded; its recovery is the next command.
         let is_unlocked = failure.awaits_recovery && matches!(on_failure, OnFailure::Keep);
         if let Some(reply) = reply.take_if(|_| is_unlocked) {
             let _ = reply.send(Ok(Outcome::default()));
         }
+
         let awaits_recovery = failure.awaits_recovery;
         let is_recovery = matches!(on_failure, OnFailure::Resume(_));
         let next = match on_failure {
@@ -628,6 +662,7 @@ impl Daemon {
                 Phase::Inactive
             }
         };
+
         if awaits_recovery {
             tracing::info!(
                 next = "swarmctl cluster recover",
@@ -654,6 +689,7 @@ impl Daemon {
 
     async fn while_failed(&self, launch: Launch, failure: StartFailure) -> Phase {
         self.set_state(NodeState::Failed(failure.message.clone()));
+
         // The retry drops this future, so it leaves all slow work to the next phase.
         let commands = async {
             while let Some((command, reply)) = self.next_command().await {
@@ -672,9 +708,10 @@ impl Daemon {
             }
             Phase::Exit
         };
-        let (config, remote) = (&launch.config, launch.listen_addr());
+
+        let remote = launch.listen_addr();
         let next = failure
-            .wait_to_retry(config, remote, START_RETRY_DELAY, commands)
+            .wait_to_retry(&launch.config, remote, START_RETRY_DELAY, commands)
             .await;
         next.unwrap_or_else(|| Phase::start(launch, None, OnFailure::Keep))
     }
@@ -693,6 +730,7 @@ impl Daemon {
         let engine_id = self.pairing.as_ref().and(launch.settings.engine_id.clone());
         let id = engine_id.unwrap_or_else(|| credentials.node_id().to_owned());
         self.status.send_modify(|status| status.id = id);
+
         let status_task = StatusTask {
             node: &node,
             config: &launch.config,
@@ -707,6 +745,7 @@ impl Daemon {
             }
             self.serve_commands(&node, &launch).await
         };
+
         let reason = tokio::select! {
             biased;
             () = self.shutdown.cancelled() => StopReason::Shutdown,
@@ -714,6 +753,7 @@ impl Daemon {
             never = status_task.run(on_ready) => match never {},
             reason = commands => reason,
         };
+
         self.set_state(NodeState::Pending);
         match reason {
             StopReason::Shutdown => {
@@ -736,11 +776,13 @@ impl Daemon {
             StopReason::Restart(next) => stop(node).await.map(|()| next),
             StopReason::Leave { force, reply } => {
                 self.make_engine_leave().await;
-                // A leave undoes a join that the Engine could not follow. The host then still has
-                // this node's ID, not the Engine's.
+
+                // If the host still reports this node's ID instead of the Engine's, pairing has
+                // never succeeded. The leave then rolls back the join, and withdraws the node.
                 let is_failed_join = is_new_node
                     && self.pairing.is_some()
                     && self.status.borrow().id == credentials.node_id();
+
                 let security = node.security().clone();
                 let left = node.leave(force).await;
                 if is_failed_join {
@@ -794,10 +836,8 @@ impl Daemon {
 
     /// Answers [`Command::PreviewRecovery`] from the files, as for a stopped manager.
     async fn preview(&self, launch: &Launch, reply: Reply) {
-        let (dir, key) = (
-            self.state_dir.clone(),
-            launch.config.keys.unlock_key.clone(),
-        );
+        let dir = self.state_dir.clone();
+        let key = launch.config.keys.unlock_key.clone();
         let preview = blocking(move || {
             // A running manager may replace a file while it is read, so a failure is retried.
             const ATTEMPTS_MAX: usize = 3;
@@ -810,6 +850,7 @@ impl Daemon {
                 }
             }
         });
+
         let outcome = preview.await.map(|preview| Outcome {
             preview: preview.to_string(),
             ..Outcome::default()
@@ -846,6 +887,7 @@ impl Daemon {
             self.status
                 .send_modify(|status| status.id = subject.node_id);
         }
+
         self.make_engine_leave().await;
         let dir = self.state_dir.clone();
         let erased = blocking(move || locked::erase_or_quarantine(&dir)).await;
@@ -857,12 +899,14 @@ impl Daemon {
         if let Some(handover) = &self.config.keys.handover {
             handover.hold(&[]);
         }
+
         let node_id = self.status.send_replace(LocalNode::default()).id;
         let outcome = result.as_ref().map(|()| Outcome {
             node_id,
             ..Outcome::default()
         });
         let _ = reply.send(outcome.map_err(|error| Error::internal(error.to_string())));
+
         result?;
         tracing::info!("left the cluster");
         Ok(Phase::Inactive)
@@ -927,6 +971,7 @@ fn listen<'a>(
         ListenAddress::Unix(path) => path,
         ListenAddress::Tcp(address, files) => return Listener::bind_tls(address, files.clone()),
     };
+
     let listener = match socket.inherited {
         Some(listener) => {
             let addr = listener.local_addr()?;
@@ -942,6 +987,7 @@ fn listen<'a>(
         }
         None => Listener::bind(path, socket.group)?,
     };
+
     ensure!(
         !upstreams.into_iter().any(|other| is_same_file(other, path)),
         "cannot forward requests from {} to the same socket; give each process its own",
@@ -960,8 +1006,8 @@ async fn stop(node: Node) -> anyhow::Result<()> {
     Ok(stopped.with_context(|| format!("the node did not stop within {STOP_TIMEOUT:?}"))??)
 }
 
-/// Returns the error of a failed start with the status and the first words that Docker has. After a
-/// refused recovery, the manager runs on.
+/// Converts a failed start to the HTTP status and message prefix that Docker uses. A refused
+/// recovery omits the prefix "manager stopped", because the manager keeps running.
 fn start_error(error: &anyhow::Error, is_recovery: bool) -> Error {
     match error.downcast_ref() {
         Some(NodeError::Listen(_) | NodeError::Manager(_)) if !is_recovery => {

@@ -35,6 +35,7 @@ pub(crate) async fn check(
     let sockets = api_sockets.iter().map(PathBuf::as_path);
     let sockets = sockets.chain([Path::new(DOCKER_SOCKET)]);
     let sockets: Vec<PathBuf> = sockets.flat_map(Path::canonicalize).collect();
+
     let mut names = Vec::new();
     let containers = engine.get("/containers/json").await?;
     for container in containers.as_array().into_iter().flatten() {
@@ -46,6 +47,7 @@ pub(crate) async fn check(
         let Some(socket) = sockets.iter().find(is_mounted) else {
             continue;
         };
+
         let uri = format!("/containers/{}", text(&container["Id"]));
         // The container may exit at any time.
         let details = engine.get(&format!("{uri}/json")).await.unwrap_or_default();
@@ -55,14 +57,19 @@ pub(crate) async fn check(
         let Some(target) = deleted_mount(&mountinfo, socket) else {
             continue;
         };
+
         let name = text(&details["Name"]).trim_start_matches('/');
         let connected = UnixStream::connect(format!("{process}/root{target}")).await;
         let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
         let task_id = text(&container["Labels"]["com.docker.swarm.task.id"]);
         let task = get_task(manager.clone(), task_id).await;
-        if task.as_ref().is_some_and(|it| it.job_iteration.is_some()) {
+        if task
+            .as_ref()
+            .is_some_and(|task| task.job_iteration.is_some())
+        {
             continue;
         }
+
         if is_dead && task.is_some_and(is_replaced) {
             tracing::warn!(name, "replacing task that mounts a dead Docker socket");
             // After a graceful stop it could exit with status 0, and the `on-failure` restart
@@ -99,7 +106,8 @@ fn deleted_mount<'a>(mountinfo: &'a str, socket: &Path) -> Option<&'a str> {
     let suffix = format!("/{}//deleted", socket.file_name()?.display());
     mountinfo.lines().find_map(|line| {
         let mut fields = line.split(' ').skip(3);
-        let (source, target) = (fields.next()?, fields.next()?);
+        let source = fields.next()?;
+        let target = fields.next()?;
         source.ends_with(&suffix).then_some(target)
     })
 }

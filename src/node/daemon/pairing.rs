@@ -60,7 +60,7 @@ const VOLUME_REMOVALS_URI: &str =
 const TASK_CONTAINERS_URI: &str =
     "/containers/json?all=1&filters=%7B%22label%22:%5B%22com.docker.swarm.task.id%22%5D%7D";
 
-/// A failure to pair that is not reported like the others.
+/// A pairing failure that needs special handling in `docker info` and `swarmctl doctor`.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PairError {
     /// The leader did not confirm a pair that exists. The Engine is not at fault, and keeps working.
@@ -119,10 +119,12 @@ impl SwarmInfo {
                 engine_command: None,
             });
         }
+
         let ip = self.other_address(manager_ip)?;
         if addresses::is_local(ip) {
             return None;
         }
+
         // No request changes the address of an Engine that has joined.
         let file = self.data_root.join("swarm/docker-state.json");
         let file = shell_word(&file.to_string_lossy());
@@ -245,6 +247,7 @@ impl Pairing {
             "the Docker Engine on this host manages a swarm; to move it to swarmd, run `swarmctl \
              migrate`"
         );
+
         // Both a leave and a failed join would make the Engine delete this backup.
         if let Ok(Some(backup)) = mirror::find(&swarm.data_root.join("swarm")) {
             bail!(
@@ -253,6 +256,7 @@ impl Pairing {
                 backup.path.display()
             );
         }
+
         ensure!(swarm.is_inactive(), self.other_swarm_message());
         Ok(())
     }
@@ -264,6 +268,7 @@ impl Pairing {
             launch.config.allow_engine_managers,
             "cannot join beside a Docker Engine manager; restart swarmd with --allow-engine-managers"
         );
+
         if let Err(error) = bind_remote(launch.listen_addr()).await {
             bail!("{error}; choose a free port, such as --listen-addr 0.0.0.0:2378");
         }
@@ -277,6 +282,7 @@ impl Pairing {
                     .contains(&advertise.to_string()),
             "cannot advertise {advertise}: another manager has that address; omit the port"
         );
+
         let swarm = self.engine.get("/swarm").await?;
         ensure!(
             launch.config.join_token.as_deref() != swarm["JoinTokens"]["Worker"].as_str(),
@@ -298,9 +304,13 @@ impl Pairing {
             listen.set_port(advertise.port());
         }
         let local_addr = addresses::loopback_or_bound(listen);
+
+        // The Engine joins paused, so that it gets no task for workers before the pair is recorded.
         let mut swarm = self.swarm_info().await?;
-        let token = self.prepare_join(&manager, &swarm, local_addr, advertise.ip());
-        if let Some(token) = token.await? {
+        let token = self
+            .prepare_join(&manager, &swarm, local_addr, advertise.ip())
+            .await?;
+        if let Some(token) = token {
             // After a join through loopback, the Engine would bind its overlays to 127.0.0.1.
             let addr = addresses::on_interface(listen, advertise.ip())?.to_string();
             let ip = advertise.ip().to_string();
@@ -313,6 +323,7 @@ impl Pairing {
         settings.engine_data_root = Some(swarm.data_root.clone());
         settings.save(&self.state_dir)?;
         *self.stale_address.lock() = swarm.stale_address(&settings, advertise.ip());
+
         if swarm.node_id.is_empty() && swarm.local_node_state == "error" {
             return Err(self.engine_failure(swarm).into());
         }
@@ -321,6 +332,7 @@ impl Pairing {
             "its state is {}",
             swarm.local_node_state
         );
+
         let join_addr = self.join_addr(&swarm).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
             Some(JOIN_ADDR_UNKNOWN.to_owned())
@@ -330,6 +342,7 @@ impl Pairing {
             settings.initial_availability = Some(swarmd.spec().availability);
             settings.save(&self.state_dir)?;
         }
+
         // If the state directory has moved to another host, the former Engine may still be running.
         let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
         let (former_engine_id, volume_names) = match &settings.engine_id {
@@ -338,6 +351,7 @@ impl Pairing {
             }
             _ => Default::default(),
         };
+
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
             activate: settings.engine_joining,
@@ -349,9 +363,11 @@ impl Pairing {
             volume_names,
         });
         request.set_timeout(RPC_TIMEOUT);
+
         self.migrating
             .store(swarm.control_available, Ordering::Relaxed);
         let paired = match NodesClient::new(manager.clone()).pair_engine(request).await {
+            // During a migration the leader may be an Engine, which cannot record a pair.
             Err(status) if status.code() == Code::Unimplemented && config.allow_engine_managers => {
                 self.migrating.store(true, Ordering::Relaxed);
                 let redirect = redirect_tasks(manager.clone(), node_id, &swarm.node_id, &settings);
@@ -359,6 +375,7 @@ impl Pairing {
             }
             result => result.map(drop),
         };
+
         match paired {
             Ok(()) => {
                 let swarm_dir = swarm.data_root.join("swarm");
@@ -366,8 +383,10 @@ impl Pairing {
                     tracing::warn!(%error, "cannot record Docker's swarm directory");
                 }
                 self.check_knows_a_manager(&swarm, local_addr).await?;
-                // Once the Engine's ID is saved, nothing shows that this host is a new one. Hosts
-                // from one disk image share a daemon ID, so a join counts as a sign of that too.
+
+                // Check the volumes of a new host before saving the Engine's ID, which erases the
+                // evidence that the host is new. Hosts cloned from one disk image share a daemon
+                // ID, so an Engine that has just joined also counts as new.
                 if !is_same_daemon || settings.engine_joining {
                     let checker = VolumeChecker {
                         engine: self.engine.clone(),
@@ -411,12 +430,14 @@ impl Pairing {
         }
         let token = replacement_token(manager.clone(), local_addr, advertised_ip).await;
         if !swarm.is_inactive() {
-            // Without a leader, an Engine that was paired here before works on as it is. A new one
-            // must wait for the answer, because after this pairing it no longer counts as new.
+            // If the leader does not answer, an Engine that was paired here before keeps its
+            // membership. For an unknown Engine the attempt must fail: a completed pairing would
+            // record that Engine as known, and it would never be made to rejoin.
             let is_known = Settings::load(&self.state_dir)?.engine_daemon_id == swarm.daemon_id;
             if is_known && token.is_err() {
                 return Ok(None);
             }
+
             let Some(token) = token? else {
                 return Ok(None);
             };
@@ -430,6 +451,7 @@ impl Pairing {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
             return Ok(Some(token));
         };
+
         // If the old host's directory was copied here while Docker ran, the Engine would take its
         // key and tasks from there, and ignore the token.
         for name in ["certificates", "worker"] {
@@ -453,6 +475,7 @@ impl Pairing {
         if !is_paired || settings.engine_joining || swarm.control_available {
             return Ok(false);
         }
+
         // A migrated Engine may rightly use another interface than its manager.
         let has_wrong_address = swarm
             .other_address(advertised_ip)
@@ -460,6 +483,7 @@ impl Pairing {
         if settings.engine_daemon_id == swarm.daemon_id && !has_wrong_address {
             return Ok(false);
         }
+
         let containers = self.engine.get(TASK_CONTAINERS_URI).await?;
         Ok(containers.as_array().is_some_and(Vec::is_empty))
     }
@@ -493,6 +517,7 @@ impl Pairing {
         if !self.swarm_info().await?.is_inactive() {
             return Ok(None);
         }
+
         let token =
             tokio::time::timeout(RPC_TIMEOUT, engine_token(security, manager, token)).await??;
         let advertise = config.advertise_remote.as_deref().unwrap_or_default();
@@ -505,7 +530,8 @@ impl Pairing {
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
     pub(crate) async fn leave(&self) -> anyhow::Result<()> {
-        let (settings, swarm) = (Settings::load(&self.state_dir)?, self.swarm_info().await?);
+        let settings = Settings::load(&self.state_dir)?;
+        let swarm = self.swarm_info().await?;
         let is_ours =
             settings.engine_joining || settings.engine_id.as_ref() == Some(&swarm.node_id);
         if is_ours && !swarm.is_inactive() && !swarm.control_available {
@@ -589,11 +615,13 @@ impl Pairing {
         token: &str,
         availability: &str,
     ) -> anyhow::Result<SwarmInfo> {
+        // Record the join first. After a crash, this tells our pause from an operator's.
         let mut settings = Settings {
             engine_joining: true,
             ..Settings::load(&self.state_dir)?
         };
         settings.save(&self.state_dir)?;
+
         let mut listen = SocketAddr::new(config.listen_remote.ip(), pair::ENGINE_PORT);
         if listen.ip().is_unspecified() {
             // The Engine's own default, which it applies to both address families.
@@ -609,6 +637,7 @@ impl Pairing {
             "JoinToken": token,
             "Availability": availability,
         });
+
         if let Err(error) = self.engine.post("/swarm/join", Some(request)).await {
             // After a timeout, the Engine continues to join in the background.
             settings.engine_joining = !self.swarm_info().await?.is_inactive();
@@ -657,7 +686,8 @@ impl Pairing {
 
     fn save_engine_id(&self, swarm: SwarmInfo) -> anyhow::Result<String> {
         let mut settings = Settings::load(&self.state_dir)?;
-        (settings.engine_id, settings.engine_joining) = (Some(swarm.node_id.clone()), false);
+        settings.engine_id = Some(swarm.node_id.clone());
+        settings.engine_joining = false;
         settings.engine_daemon_id = swarm.daemon_id;
         settings.save(&self.state_dir)?;
         Ok(swarm.node_id)
@@ -678,6 +708,7 @@ impl Pairing {
         {
             return Ok(None);
         }
+
         let state = tokio::fs::read(swarm_dir.join("docker-state.json")).await?;
         let state: Value = serde_json::from_slice(&state)?;
         Ok(state["RemoteAddr"].as_str().map(str::to_owned))
@@ -722,6 +753,7 @@ async fn redirect_tasks(
 ) -> Result<(), Status> {
     let mut engine = get_node(&manager, engine_id).await?;
     let mut swarmd = get_node(&manager, swarmd_id).await?;
+
     if settings.engine_joining {
         let previous = match &settings.engine_id {
             Some(id) => match get_node(&manager, id).await {
@@ -806,6 +838,7 @@ async fn engine_token(
     request
         .metadata_mut()
         .insert(METADATA_ENGINE_TOKEN, 1.into());
+
     let mut ca = NodeCaClient::new(connect_manager(security, manager).await?);
     match ca.issue_node_certificate(request).await {
         Ok(response) => {

@@ -121,6 +121,7 @@ fn adopt(settings: &mut Settings, managers: &[SocketAddr], default_ip: Option<Ip
         Adopted::Undecided => None,
     };
 
+    // Drop the saved addresses that do not fit this host.
     let is_other_manager = known.is_some() && known != origin;
     if is_other_manager {
         settings.listen_addr = None;
@@ -139,6 +140,7 @@ fn adopt(settings: &mut Settings, managers: &[SocketAddr], default_ip: Option<Ip
     if !resolve(settings.data_path_addr.as_deref()).is_some_and(is_local) {
         settings.data_path_addr = None;
     }
+
     settings.source_addr = ip.filter(|ip| !ip.is_loopback());
     settings.cluster_port = known.or(origin).map(|addr| addr.port());
     adopted

@@ -81,15 +81,15 @@ impl Settings {
             .as_ref()
             .or(config.advertise_remote.as_ref());
         if listen.port() == DEFAULT_REMOTE_PORT
-            && !advertise.is_some_and(|a| addresses::has_port(a))
+            && !advertise.is_some_and(|addr| addresses::has_port(addr))
         {
             listen.set_port(self.cluster_port.unwrap_or(DEFAULT_REMOTE_PORT));
         }
         self.listen_addr.unwrap_or(listen)
     }
 
-    /// Returns the address to advertise: the one that was given or, unless the listener is bound
-    /// to one, the source address of the join for as long as this host has it.
+    /// Returns the configured advertise address. Without one, a wildcard listener advertises the
+    /// source address of the join, for as long as this host has that address.
     pub(crate) fn advertise_addr(&self, config: &NodeConfig) -> Option<String> {
         let listen = self.listen_addr(config);
         let is_usable = |ip: &IpAddr| listen.ip().is_unspecified() && addresses::is_local(*ip);
@@ -107,6 +107,7 @@ impl Settings {
         if self.own_addrs.contains(&ip) || ip.is_loopback() {
             return;
         }
+
         if addresses::is_local(ip) {
             self.own_addrs.insert(0, ip);
             self.own_addrs.truncate(OWN_ADDRS_MAX);
@@ -131,7 +132,7 @@ pub fn check_settings(dir: &StateDir) -> anyhow::Result<()> {
 }
 
 /// Returns the data root of the Engine beside the stopped manager in `dir`, or else Docker's
-/// default. Releases before 0.4 did not record it.
+/// default. Versions before 0.4 did not record it.
 pub fn engine_data_root(dir: &Path) -> PathBuf {
     let dir = StateDir::open_existing(dir).ok();
     let recorded = dir.and_then(|dir| Settings::load(&dir).ok()?.engine_data_root);

@@ -52,10 +52,12 @@ impl StatusTask<'_> {
     }
 
     async fn publish_changes(&self) -> Infallible {
-        let (mut manager, mut remotes) = (self.node.watch_manager(), self.node.watch_remotes());
+        let mut manager = self.node.watch_manager();
+        let mut remotes = self.node.watch_remotes();
         let mut credentials = self.node.security().subscribe();
         let advertise = self.config.advertise_remote.as_deref();
         let advertise = advertise.and_then(|addr| parse_socket_addr("address", addr).ok());
+
         loop {
             let role = credentials.borrow_and_update().role();
             let (state, addr, reader) = match manager.borrow_and_update().as_ref() {
@@ -69,6 +71,7 @@ impl StatusTask<'_> {
                     (state, advertise, Weak::new())
                 }
             };
+
             let peers = remotes.borrow_and_update().clone().into_iter();
             self.status.send_if_modified(|status| {
                 status.addr = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
@@ -83,6 +86,7 @@ impl StatusTask<'_> {
                 std::mem::replace(&mut status.state, state).swarm_header()
                     != status.state.swarm_header()
             });
+
             tokio::select! {
                 Ok(()) = manager.changed() => {}
                 Ok(()) = remotes.changed() => {}
@@ -101,11 +105,14 @@ impl StatusTask<'_> {
             node_id = self.node.security().current().node_id(),
             "node is ready"
         );
+
         let Some(pairing) = self.pairing else {
             self.respond(&mut reply, Ok(()));
             return pending().await;
         };
-        let (mut manager, mut failures) = (self.node.watch_manager(), 0);
+
+        let mut manager = self.node.watch_manager();
+        let mut failures = 0;
         let mut bypassed_plugins = Vec::new();
         loop {
             // A manager may take long to start, which is not a failure to pair.
@@ -114,6 +121,7 @@ impl StatusTask<'_> {
             {
                 tokio::time::sleep(START_POLL_INTERVAL).await;
             }
+
             let paired = self.pair(pairing).await;
             if paired.is_ok() {
                 let plugins = pairing.authorization_plugins();
@@ -126,6 +134,7 @@ impl StatusTask<'_> {
                 bypassed_plugins = plugins;
             }
             self.publish_pairing(paired.as_ref().err(), &bypassed_plugins);
+
             if let Err(error) = paired {
                 let needs_operator = matches!(error.downcast_ref(), Some(PairError::CaKeyLocked));
                 let error = format!("{error:#}");
@@ -138,8 +147,11 @@ impl StatusTask<'_> {
                 tokio::time::sleep(RETRY_DELAY_MAX.min(RETRY_DELAY * failures)).await;
                 continue;
             }
+
             failures = 0;
             self.respond(&mut reply, Ok(()));
+
+            // Pair again when the manager or the Engine restarts, and periodically.
             let channel = self.node.manager().map(|running| running.channel.clone());
             tokio::select! {
                 Ok(()) = manager.changed() => {}
@@ -161,6 +173,7 @@ impl StatusTask<'_> {
         let advice = command.as_ref().map(|command| format!("; run `{command}`"));
         let warning = error.map(|error| format!("{error:#}{}", advice.unwrap_or_default()));
         self.update_silently(|status| status.pairing_error = warning);
+
         if let Some(running) = self.node.manager() {
             *running.host_facts.lock() = HostFacts {
                 pairing_error: error.map(|error| format!("{error:#}")).unwrap_or_default(),
@@ -196,10 +209,12 @@ impl StatusTask<'_> {
             }
             None => anyhow::bail!("the manager has stopped"),
         };
+
         if let Some(engine_id) = engine_id.filter(|id| *id != self.status.borrow().id) {
             tracing::info!(engine_id, "paired with the Docker Engine");
             self.update_silently(|status| status.id = engine_id);
         }
+
         // A failure here is not a failure to pair.
         let manager = self.node.manager().map(|running| running.channel.clone());
         match pairing.check_mounts(manager).await {

@@ -31,7 +31,7 @@ pub(super) struct VolumeChecker {
     /// The Engine's node ID.
     pub node_id: String,
     pub data_root: PathBuf,
-    /// Whether the Engine may be another one than this `swarmd` last paired with.
+    /// Whether the Engine may differ from the Engine that this `swarmd` last paired with.
     pub is_new_host: bool,
 }
 
@@ -60,13 +60,14 @@ impl VolumeChecker {
             });
             request.set_timeout(RPC_TIMEOUT);
             let response = match client.check_volumes(request).await {
-                // The leader is an Engine, or has an earlier release.
+                // The leader is an Engine, or runs an earlier version.
                 Err(status) if status.code() == Code::Unimplemented => Default::default(),
                 response => response?.into_inner(),
             };
             if response.due.is_empty() {
                 return Ok(response);
             }
+
             for volume in response.due {
                 // Spawned, so that a caller that gives up cannot interrupt `register`.
                 results.push(tokio::spawn(self.clone().check(volume)).await?);
@@ -96,7 +97,8 @@ impl VolumeChecker {
             Err(error) if error.status == StatusCode::NOT_FOUND => None,
             result => Some(result?),
         };
-        // On the host that made the backup, an empty volume is as its service has left it.
+
+        // On the host that made the backup, an empty volume is not a sign of a missing copy.
         let is_original = !self.is_new_host
             && volume.state() == State::Unchecked
             && tokio::fs::try_exists(path).await?;
@@ -168,6 +170,7 @@ impl VolumeChecker {
         let copied = tokio::fs::metadata(path).await?;
         let request = json!({ "Name": name, "Driver": "local" });
         let created = self.engine.post("/volumes/create", Some(request)).await;
+
         std::os::unix::fs::chown(path, Some(copied.uid()), Some(copied.gid()))?;
         tokio::fs::set_permissions(path, copied.permissions()).await?;
         created?;
@@ -195,7 +198,9 @@ async fn stored_options(path: &Path) -> Value {
 
 /// Converts [`stored_options`] to those of `docker volume create`, if they name a device.
 fn device_options(stored: &Value) -> Option<Value> {
-    let device = stored["MountDevice"].as_str().filter(|it| !it.is_empty())?;
+    let device = stored["MountDevice"]
+        .as_str()
+        .filter(|device| !device.is_empty())?;
     Some(json!({
         "device": device,
         "type": stored["MountType"].as_str().unwrap_or_default(),
