@@ -91,6 +91,7 @@ impl Broker {
                 epoch: None,
             });
         }
+
         let mut remote = self.remotes.select(&[])?;
         let mut failed = Vec::new();
         loop {
@@ -98,6 +99,7 @@ impl Broker {
                 Ok(connection) => return Ok(connection),
                 Err(error) => error,
             };
+
             failed.push(remote.addr);
             let excludes: Vec<&str> = failed.iter().map(String::as_str).collect();
             match self.remotes.select(&excludes) {

@@ -55,6 +55,7 @@ async fn send_lines(
         messages: lines.to_vec(),
         close: lines.is_empty(),
     };
+
     // The read position in each task's output.
     let mut positions = BTreeMap::new();
     loop {
@@ -70,6 +71,7 @@ async fn send_lines(
                 sender.send(batch(lines)).await?;
             }
         }
+
         if !options.follow {
             return sender.send(batch(&[])).await;
         }

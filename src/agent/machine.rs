@@ -45,7 +45,7 @@ pub(super) enum Next {
 }
 
 /// Returns the next action from the observed `state` towards `desired`. Both are raw enum values,
-/// so that states added by a later release are ordered correctly.
+/// so that states added by a later version are ordered correctly.
 pub(super) fn next(desired: i32, state: i32) -> Next {
     if desired >= TaskState::Shutdown as i32 {
         return if state < TaskState::Complete as i32 {
@@ -54,6 +54,7 @@ pub(super) fn next(desired: i32, state: i32) -> Next {
             Next::Pause
         };
     }
+
     match TaskState::try_from(state) {
         _ if desired < state => Next::Pause,
         // These states have work in progress, even if they equal the desired state.

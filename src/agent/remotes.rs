@@ -115,6 +115,7 @@ impl Remotes {
         if listed.is_empty() {
             return;
         }
+
         self.weights
             .retain(|existing, _| listed.iter().any(|(remote, _)| remote == existing));
         for (remote, weight) in &listed {
@@ -220,12 +221,15 @@ pub fn load(path: &Path) -> io::Result<Vec<Remote>> {
     let Some(metadata) = files::if_exists(path.metadata())? else {
         return Ok(Vec::new());
     };
+
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-    let (name, size) = (path.display(), metadata.len());
+    let name = path.display();
+    let size = metadata.len();
     if size > FILE_BYTES_MAX {
         let text = format!("{name} is too large for a manager list ({size} bytes)");
         return Err(invalid(text));
     }
+
     serde_json::from_slice(&std::fs::read(path)?).map_err(|error| {
         invalid(format!(
             "{name} is not a list of managers ({error}); remove it and give the address of a \

@@ -70,6 +70,7 @@ impl StatusQueue {
         } else {
             1
         };
+
         let after = self
             .unacked
             .range::<str, _>((Excluded(self.cursor.as_str()), Unbounded));
@@ -85,6 +86,7 @@ impl StatusQueue {
             .take_while(fits)
             .map(|(id, status)| (id.clone(), status.clone()))
             .collect();
+
         if let Some((last, _)) = batch.last() {
             self.cursor.clone_from(last);
         }
@@ -239,6 +241,7 @@ async fn report(channel: &mut ReportChannel, batch: &[(String, TaskStatus)]) -> 
         session_id: channel.session_id.clone(),
         updates,
     };
+
     match tokio::time::timeout(REPORT_TIMEOUT, channel.client.update_task_status(request)).await {
         Ok(response) => response.map(|_| ()),
         Err(_) => Err(Status::deadline_exceeded("status report timed out")),

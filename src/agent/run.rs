@@ -115,11 +115,13 @@ impl SessionLoop {
             }
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
         };
+
         let registration = Session::register(&self.context, connection, &self.session_id).await;
         let session = match registration {
             Ok(session) => session,
             Err(end) => return Ok(end),
         };
+
         self.session_id.clone_from(&session.id);
         if !self.failed_quickly {
             self.backoff = Duration::ZERO;
@@ -127,6 +129,7 @@ impl SessionLoop {
         self.fail_if_untrusted = false;
         self.phase.send_replace(Phase::Ready);
         tracing::info!(manager = session.target(), "registered with the managers");
+
         let started_at = Instant::now();
         let end = session.run(&self.context).await;
         self.failed_quickly =
@@ -163,6 +166,7 @@ impl Agent {
             phase: phase.subscribe(),
             stop: stop.clone(),
         };
+
         let sessions = SessionLoop {
             context: context.clone(),
             broker: config.broker,
@@ -175,6 +179,7 @@ impl Agent {
         let persisting = config.state_file.map(|path| {
             AbortOnDropHandle::new(tokio::spawn(context.remotes.clone().persist(path)))
         });
+
         tokio::spawn(async move {
             let result = tokio::select! {
                 () = stop.cancelled() => Ok(()),
@@ -183,6 +188,7 @@ impl Agent {
                 () = context.reporter.run() => Ok(()),
                 () = context.worker.run() => Ok(()),
             };
+
             drop(persisting);
             context.worker.stop().await;
             phase.send_replace(Phase::Ended(result));

@@ -64,8 +64,11 @@ fn failure(reason: impl ToString) -> SessionEnd {
 }
 
 fn rpc_failure(event: &str, status: &Status) -> SessionEnd {
-    let (message, code) = (status.message(), status.code());
-    failure(format!("{event}: {message} ({code:?})"))
+    failure(format!(
+        "{event}: {} ({:?})",
+        status.message(),
+        status.code()
+    ))
 }
 
 /// A registration that a manager has confirmed.
@@ -92,11 +95,13 @@ impl Session {
             description: Some(description.clone()),
             session_id: previous_id.to_owned(),
         };
+
         let opening = open(client.clone(), epoch::request(request, connection.epoch));
         let (first, messages) = tokio::time::timeout(REGISTRATION_TIMEOUT, opening)
             .await
             .unwrap_or_else(|_| Err(failure("session initiation timed out")))
             .inspect_err(|_| connection.record_failure(&context.remotes))?;
+
         let id = first.session_id.clone();
         handle_message(context, first);
         Ok(Session {
@@ -123,6 +128,7 @@ impl Session {
         context
             .reporter
             .session_started(channel, context.worker.statuses());
+
         let reason = tokio::select! {
             reason = read_messages(context, self.messages) => reason,
             reason = send_heartbeats(self.client.clone(), self.id.clone()) => reason,
@@ -133,6 +139,7 @@ impl Session {
                 rpc_failure("cannot report task statuses", &status)
             }
         };
+
         context.reporter.session_ended();
         // A description change is not the manager's fault and does not count against it.
         if matches!(reason, SessionEnd::Failed(_)) {
@@ -184,6 +191,7 @@ async fn send_heartbeats(mut client: DispatcherClient<Channel>, session_id: Stri
             Ok(Err(status)) => return rpc_failure("heartbeat failed", &status),
             Err(_) => return failure("heartbeat timed out"),
         };
+
         let period = match time::to_std_or_zero(period.as_ref()) {
             Duration::ZERO => DEFAULT_HEARTBEAT_PERIOD,
             period => period.max(HEARTBEAT_PERIOD_MIN),
@@ -207,6 +215,7 @@ async fn receive_assignments(
             Ok(stream) => stream.into_inner(),
             Err(status) => return rpc_failure("cannot open assignment stream", &status),
         };
+
         let mut sequence = GapDetector::default();
         loop {
             let message = match stream.message().await {
@@ -225,6 +234,7 @@ async fn receive_assignments(
             context.worker.assign(kind, message.changes);
             consecutive_gaps = 0;
         }
+
         consecutive_gaps += 1;
         if consecutive_gaps > GAPS_MAX {
             return failure("too many gaps in the assignment sequence");
@@ -242,6 +252,7 @@ async fn serve_log_subscriptions(context: &Context, channel: Channel) -> Session
         Err(status) if status.code() == Code::Unimplemented => return std::future::pending().await,
         Err(status) => return rpc_failure("cannot listen for log subscriptions", &status),
     };
+
     let mut publishers = HashMap::new();
     loop {
         match subscriptions.message().await {
@@ -296,6 +307,7 @@ impl GapDetector {
             self.last_results_in = None;
             return None;
         }
+
         self.last_results_in = Some(message.results_in.clone());
         if is_complete {
             Some(AssignmentKind::Complete)

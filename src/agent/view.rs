@@ -75,6 +75,7 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     if !after.root_ca.is_empty() && after.root_ca != before.root_ca {
         changes.push(NodeChange::RootCa(after.root_ca.clone()));
     }
+
     if let Some(role) = after.desired_role()
         && before.desired_role() != Some(role)
     {
@@ -85,6 +86,7 @@ fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     {
         changes.push(NodeChange::Role(role));
     }
+
     // Compare the whole certificate, not just its state. A subscriber may miss the issuance between
     // two renewal requests, and then sees the state `ROTATE` both before and after.
     if after.renewal_requested() && after.certificate() != before.certificate() {

@@ -24,8 +24,8 @@ use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{AssignmentChange, Task, TaskState, TaskStatus};
 use crate::runtime::sleep_until;
 
-/// Time after which a stopping worker kills its processes, whatever their grace periods. It is half
-/// of the time that the daemon gives a node to stop.
+/// Time after which a stopping worker kills its processes, whatever their grace periods. It must be
+/// shorter than the time that the daemon gives the whole node to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,11 +150,13 @@ impl Tasks {
             let unlisted = self.entries.extract_if(|id, _| !changes.contains_key(id));
             removed.extend(unlisted.map(|(id, _)| id));
         }
+
         for (id, (action, task)) in changes {
             if action == AssignmentAction::Remove {
                 removed.extend(self.entries.remove(&id).map(|_| id));
                 continue;
             }
+
             let entry = self.entries.entry(id.clone()).or_insert_with(|| Entry {
                 desired_state: task.desired_state,
                 status: task.status().clone(),
@@ -188,6 +190,7 @@ impl Tasks {
         let Some(task) = self.entries.get_mut(id) else {
             return;
         };
+
         let state_before = task.status.state;
         loop {
             match machine::next(task.desired_state, task.status.state) {
@@ -206,6 +209,7 @@ impl Tasks {
                 },
             }
         }
+
         if task.status.state != state_before {
             task.status.timestamp = Some(time::now());
             report(id, &task.status);

@@ -51,6 +51,7 @@ impl Output {
         if !data.ends_with(b"\n") && (data.len() as u64) < LINE_BYTES_MAX {
             data.push(b'\n');
         }
+
         let mut lines = self.lines.lock();
         let earliest = lines.back().map_or(0, |last| time_ns(last) + 1);
         let now = time::timestamp_nanos(&time::now());
@@ -66,7 +67,7 @@ impl Output {
         });
     }
 
-    /// Returns the lines from the Unix time `position_ns` on, and moves that past them.
+    /// Returns the lines from the Unix time `position_ns` on, and advances that position.
     pub(in crate::agent) fn read(&self, position_ns: &mut i128) -> Vec<LogMessage> {
         let lines = self.lines.lock();
         let start = lines.partition_point(|line| time_ns(line) < *position_ns);

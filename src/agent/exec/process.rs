@@ -64,6 +64,7 @@ impl Supervisors {
     fn spawn(&mut self, process: Arc<Process>) {
         // The set keeps finished tasks until they are joined.
         while self.running.try_join_next().is_some() {}
+
         let changed = self.changed.clone();
         self.running.spawn(async move {
             let result = match process.clone().supervise(&changed).await {
@@ -159,17 +160,17 @@ impl Process {
         let pid = pid_of(&child)?;
         self.pid.get_or_init(|| pid);
         started.notify_one();
-        let (output, stdout, stderr) = (
-            self.output.clone(),
-            child.stdout.take(),
-            child.stderr.take(),
-        );
+
+        let output = self.output.clone();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let collecting = AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::join!(
                 output.collect(LogStream::Stdout, stdout),
                 output.collect(LogStream::Stderr, stderr),
             )
         }));
+
         if self.stop.run_until_cancelled(child.wait()).await.is_none() {
             // The child has not been reaped, so its ID cannot have been reused.
             rustix::process::kill_process(pid, self.spec.stop_signal)?;
@@ -179,6 +180,7 @@ impl Process {
             }
         }
         let status = child.wait().await?;
+
         // This closes the watchdog's pipe, and so kills any descendants.
         drop(watchdog);
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, collecting).await;
@@ -218,6 +220,7 @@ impl Spec {
                 "the process executor does not support {feature}; use a Docker Engine"
             ));
         }
+
         let mut argv = container.command.iter().chain(&container.args).cloned();
         Ok(Spec {
             program: argv.next().ok_or("the image \"host\" needs a command")?,
@@ -237,6 +240,7 @@ impl Spec {
             .args(["-c", WATCHDOG])
             .stdin(Stdio::piped())
             .spawn()?;
+
         let mut command = spawn::command(&self.program);
         command
             .args(&self.args)
@@ -256,12 +260,15 @@ fn unsupported_feature(task: &Task) -> Option<&'static str> {
     fn is_set<T: Default + PartialEq>(field: &Option<T>) -> bool {
         field.as_ref().is_some_and(|value| *value != T::default())
     }
-    let (spec, resources) = (task.spec().container(), task.spec().resources());
+
+    let spec = task.spec().container();
+    let resources = task.spec().resources();
     let mut networks = task.networks.iter().map(|attachment| attachment.network());
     let has_network = networks.any(|network| network.spec().annotations().name != "host");
     let has_template = spec.env.iter().any(|entry| entry.contains("{{"));
     let has_health_check = is_set(&spec.healthcheck) && has_health_check(task);
     let has_swap_limit = resources.swap_bytes.is_some() || resources.memory_swappiness.is_some();
+
     let features = [
         ("secrets", !spec.secrets.is_empty()),
         ("configs", !spec.configs.is_empty()),
@@ -300,6 +307,7 @@ fn stop_signal(text: &str) -> Result<Signal, String> {
     if text.is_empty() {
         return Ok(Signal::TERM);
     }
+
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     SIGNALS

@@ -71,6 +71,7 @@ impl SimTask {
             let Some(key) = label.strip_prefix(LABEL_PREFIX) else {
                 continue;
             };
+
             let invalid = || format!("simulated tasks: invalid value {value:?} for {key}");
             let duration = humantime::parse_duration(value).map_err(|_| invalid());
             match key {
@@ -94,6 +95,7 @@ impl SimTask {
             (Step::Wait, None) => return Progress::Waiting,
             (Step::Shutdown, _) => self.stop,
         };
+
         let deadline = match self.current {
             Some((current, deadline)) if current == step => deadline,
             _ => now + duration.min(DURATION_MAX),
@@ -102,6 +104,7 @@ impl SimTask {
         if deadline > now {
             return Progress::Until(deadline);
         }
+
         Progress::Done(match step {
             Step::Start if self.fails_to_start => {
                 Err(TaskError::Fatal("simulated failure to start".to_owned()))
