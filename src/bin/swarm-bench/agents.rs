@@ -57,6 +57,7 @@ pub async fn run(
         files_needed <= limit,
         "the nodes need {files_needed} open files, but the limit is {limit}; raise it with `ulimit -n`"
     );
+
     let uses_control_socket = args.join_addr.is_none();
     let (join_addr, join_token) = match args.join_addr.zip(args.join_token) {
         Some(target) => target,
@@ -74,6 +75,7 @@ pub async fn run(
         join_addr,
         join_token,
     };
+
     let start = Instant::now();
     let fleet = Fleet::start(config, |ready| {
         if ready % NODES_PER_PROGRESS_LINE == 0 {
@@ -82,6 +84,7 @@ pub async fn run(
     })
     .await?;
     report_ready(format, args.count, start.elapsed())?;
+
     shutdown.await?;
     let ids: Vec<String> = fleet.node_ids().map(str::to_owned).collect();
     fleet.stop().await;

@@ -130,6 +130,7 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     services::enlarge_ingress(&testbed.control).await?;
     limit_history(&testbed).await?;
     testbed.add_nodes(args.nodes).await?;
+
     let mut fixed_services = Vec::new();
     for _ in 0..args.stacks {
         fixed_services.extend(Stack::deploy(&testbed.control).await?.service_ids);
@@ -149,6 +150,7 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
         trend("sockets", 1, |sample| sample.sockets),
         trend("objects", 1, |sample| sample.objects),
     ];
+
     print_rows(format, &trends)?;
     for trend in trends {
         ensure!(
@@ -168,6 +170,7 @@ async fn limit_history(testbed: &Testbed) -> Result<()> {
         .list_clusters(ListClustersRequest::default())
         .await?;
     let mut cluster = response.into_inner().clusters.pop().context("no cluster")?;
+
     let spec = cluster.spec.get_or_insert_default();
     let labels = &mut spec.annotations.get_or_insert_default().labels;
     labels.insert(HISTORY_BYTES_LABEL.to_owned(), (8 << 20).to_string());
@@ -194,6 +197,7 @@ async fn run_cycles(
         let next_cycle = tokio::time::sleep(args.interval);
         run_cycle(testbed, fixed_services, samples.len()).await?;
         let sample = Sample::take(testbed.leader()).await?;
+
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
             eprintln!(
@@ -209,6 +213,7 @@ async fn run_cycles(
                 testbed.leader().usage()?.cpu,
             );
         }
+
         samples.push(sample);
         next_cycle.await;
     }
@@ -232,6 +237,7 @@ async fn run_cycle(testbed: &Testbed, fixed_services: &[String], cycle: usize) -
             })
         });
     futures::future::try_join_all(label_updates).await?;
+
     // Only the services of the first fixed stack get new tasks, so that their task history reaches
     // its limit during the warm-up and does not look like a leak.
     let replace_tasks =

@@ -51,12 +51,14 @@ pub async fn run(format: Format, args: FailoverArgs) -> anyhow::Result<()> {
     args.cluster.isolate_if_engine()?;
     let disk = DiskSpeed::measure(&args.cluster.dir)?;
     let mut cluster = Cluster::start(&args.cluster, managers).await?;
+
     let mut outages = Vec::new();
     for run in 1..=runs {
         let outage = measure_outage(&mut cluster, event).await?;
         eprintln!("run {run} of {runs}: {outage:.2?}");
         outages.push(outage);
     }
+
     let [min, median, max] = percentiles(outages, [0, 50, 100]);
     let text = format!(
         "{managers} managers, {event:?} {runs} times: next acknowledged write after \
@@ -83,6 +85,7 @@ async fn measure_outage(cluster: &mut Cluster, event: Event) -> anyhow::Result<D
             .await?;
     }
     let leader = cluster.wait_healthy().await?;
+
     // The leader comes first, and the manager that takes the writes last.
     let managers = &mut cluster.managers;
     managers.swap(0, leader);
@@ -93,6 +96,7 @@ async fn measure_outage(cluster: &mut Cluster, event: Event) -> anyhow::Result<D
         written.with_context(|| format!("cannot write after the event {event:?}"))?;
         anyhow::Ok(since.elapsed())
     };
+
     let start = Instant::now();
     let outage = match event {
         Event::Kill => {
@@ -118,6 +122,7 @@ async fn measure_outage(cluster: &mut Cluster, event: Event) -> anyhow::Result<D
             next_write(Instant::now()).await?
         }
     };
+
     for manager in managers.iter_mut().filter(|manager| manager.pid().is_err()) {
         manager.spawn()?;
     }

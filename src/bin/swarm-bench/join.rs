@@ -47,6 +47,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
     let cluster = Cluster::start(&args.cluster, 1).await?;
     eprintln!("writing {} MB of state", args.state_mb);
     fill_with_configs(&mut cluster.managers[0].control().await?, state_bytes).await?;
+
     let cases = [
         ("killed", Some(Signal::KILL)),
         ("frozen", Some(Signal::STOP)),
@@ -58,6 +59,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
         let link = Arc::new(ThrottledLink::new(args.mbit));
         let (event_after, latencies) =
             measure(&args.cluster, &cluster, number, link, state_bytes, fault).await?;
+
         let writes = latencies.len();
         let [median, p99, max] = percentiles(latencies, [50, 99, 100]);
         match format {
@@ -75,6 +77,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
             })),
         }
     }
+
     if format == Format::Json {
         print_json(&serde_json::Value::from(rows))?;
     }
@@ -94,6 +97,7 @@ async fn measure(
 ) -> anyhow::Result<(Duration, Vec<Duration>)> {
     let leader = &cluster.managers[0];
     let mut control = leader.control().await?;
+
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let proxy_addr = listener.local_addr()?.to_string();
     let mut joiner_args = args.clone();
@@ -118,6 +122,7 @@ async fn measure(
             started.elapsed() < timeout,
             "join timed out after {timeout:.0?}"
         );
+
         match (event_after, fault) {
             (Some(event_after), _) if started.elapsed() >= event_after + OBSERVATION_PERIOD => {
                 return Ok((event_after, latencies));
@@ -178,6 +183,7 @@ impl ThrottledLink {
         server.set_nodelay(true)?;
         let (mut from_client, mut to_client) = client.split();
         let (mut from_server, mut to_server) = server.split();
+
         let throttled = async {
             let mut buffer = vec![0; 128 * 1024];
             while let count @ 1.. = from_client.read(&mut buffer).await? {

@@ -76,6 +76,7 @@ async fn main() -> ExitCode {
     let cli = Cli::parse();
     raise_open_files_limit();
     let command_handles_signals = matches!(cli.command, Command::Agents(_));
+
     // On a signal, dropping the benchmark's future kills its child processes and removes their
     // directories.
     let result = tokio::select! {
@@ -84,6 +85,7 @@ async fn main() -> ExitCode {
             signal_result.and_then(|()| Err(anyhow::anyhow!("stopped by a signal: nothing was measured")))
         }
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

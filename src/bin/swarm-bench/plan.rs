@@ -70,12 +70,13 @@ pub async fn run(format: Format, args: PlanArgs) -> Result<()> {
     args.cluster.require_swarmd()?;
     let mut testbed = Testbed::start(&args.cluster, args.managers, CONVERGENCE_TIMEOUT).await?;
     testbed.add_nodes(args.nodes).await?;
+
     eprintln!("filling the cluster");
     fill_with_configs(&mut testbed.control, u64::from(args.configs_mb) * 1_000_000).await?;
     start_services(&testbed, args.tasks).await?;
     testbed.connect_to_leader(args.managers.into()).await?;
     let file = tempfile::NamedTempFile::new_in(&args.cluster.dir)?;
-    std::fs::write(file.path(), next_release().to_string())?;
+    std::fs::write(file.path(), updated_stack().to_string())?;
 
     let first_term = testbed.leader().status().await?.term;
     let mut times = Vec::new();
@@ -85,6 +86,7 @@ pub async fn run(format: Format, args: PlanArgs) -> Result<()> {
         times.push(time);
     }
     let last_term = testbed.leader().status().await?.term;
+
     let [median, slowest] = percentiles(times, [50, 100]);
     let report = Report {
         other_tasks: args.tasks,
@@ -109,6 +111,7 @@ async fn start_services(testbed: &Testbed, other_tasks: u64) -> Result<()> {
         let spec = service_spec(replicas, bare_container(), None);
         service_ids.push(create_service(&testbed.control, spec).await?);
     }
+
     for (number, replicas) in STACK_REPLICAS.into_iter().enumerate() {
         let mut spec = service_spec(replicas, bare_container(), None);
         let annotations = spec.annotations.get_or_insert_default();
@@ -116,12 +119,13 @@ async fn start_services(testbed: &Testbed, other_tasks: u64) -> Result<()> {
         annotations.labels = [(STACK_LABEL.to_owned(), STACK.to_owned())].into();
         service_ids.push(create_service(&testbed.control, spec).await?);
     }
+
     let tasks = other_tasks + STACK_REPLICAS.iter().sum::<u64>();
     testbed.wait_running(&service_ids, tasks).await
 }
 
 /// Returns the stack file to plan. Its services have the default update policy.
-fn next_release() -> Value {
+fn updated_stack() -> Value {
     let mut services = serde_json::Map::new();
     for (number, replicas) in STACK_REPLICAS.into_iter().enumerate() {
         let service = json!({ "image": "sim:2", "deploy": { "replicas": replicas } });
@@ -139,6 +143,7 @@ async fn time_plan(socket: &Path, stack_file: &Path) -> Result<Duration> {
         .args(["--format=json", "--resolve-image=never", "--compose-file"])
         .arg(stack_file)
         .kill_on_drop(true);
+
     let start = Instant::now();
     let output = command.output().await.context("cannot run swarmctl")?;
     let time = start.elapsed();
@@ -148,7 +153,9 @@ async fn time_plan(socket: &Path, stack_file: &Path) -> Result<Duration> {
 
     let plan: Value = serde_json::from_str(&stdout)?;
     let services = plan["services"].as_array().into_iter().flatten();
-    let replaced = Vec::from_iter(services.filter_map(|service| service["replaced"].as_u64()));
+    let replaced: Vec<u64> = services
+        .filter_map(|service| service["replaced"].as_u64())
+        .collect();
     ensure!(
         replaced == STACK_REPLICAS,
         "the plan does not replace exactly the stack's replicas: {stdout}"

@@ -145,6 +145,7 @@ pub async fn enlarge_ingress(control: &Control) -> anyhow::Result<()> {
         ingress.context("the cluster has no ingress network")
     });
     remove_network(control, ingress.await?.id).await?;
+
     let spec = NetworkSpec {
         ingress: true,
         ..overlay_spec(Some("10.255.0.0/16"))
@@ -168,6 +169,7 @@ impl Stack {
         for _ in 0..SECRETS_PER_STACK {
             secrets.push(create_secret(control, named(new_id())).await?);
         }
+
         let container = ContainerSpec {
             image: format!(
                 "registry.example.com/team/app:1.2.3@sha256:{}",
@@ -191,6 +193,7 @@ impl Stack {
             }
             service_ids.push(create_service(control, spec).await?);
         }
+
         Ok(Stack {
             service_ids,
             network_id,
@@ -276,6 +279,7 @@ async fn create_secret(
     });
     let request = CreateSecretRequest { spec };
     let response = control.clone().create_secret(request).await?;
+
     Ok(SecretReference {
         secret_id: response.into_inner().secret.unwrap_or_default().id,
         secret_name: name.clone(),

@@ -83,6 +83,7 @@ pub async fn run(format: Format, args: StacksArgs) -> Result<()> {
     let mut testbed = Testbed::start(&args.cluster, 1, CONVERGENCE_TIMEOUT).await?;
     services::enlarge_ingress(&testbed.control).await?;
     testbed.add_nodes(NODES).await?;
+
     let mut rows = Vec::new();
     for period in 0..PERIODS {
         let start = args.count * period / PERIODS;
@@ -92,6 +93,7 @@ pub async fn run(format: Format, args: StacksArgs) -> Result<()> {
         rows.push(row);
     }
     print_rows(format, &rows)?;
+
     let halfway_mb = rows[rows.len() / 2 - 1].outside_caches_mb;
     let final_mb = rows[rows.len() - 1].outside_caches_mb;
     ensure!(
@@ -114,6 +116,7 @@ async fn run_period(testbed: &Testbed, args: &StacksArgs, start: u64, end: u64) 
             .await?;
         samples.push(Sample::take(testbed.leader(), done).await?);
     }
+
     let lowest = samples
         .into_iter()
         .min_by_key(|sample| sample.outside_caches_mb);

@@ -91,17 +91,20 @@ impl Testbed {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start the simulated nodes")?;
+
         // Real nodes have their own processors, so a busy manager does not make them time out. Only
         // root may raise a priority.
         if let Some(pid) = process.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
             let _ = setpriority_process(Some(pid), AGENTS_NICE);
         }
+
         let mut output =
             BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
         let ready_line = tokio::time::timeout(self.timeout, output.next_line())
             .await
             .context("timed out waiting for the simulated nodes")??;
         ensure!(ready_line.is_some(), "the simulated nodes did not start");
+
         self.agents = Some(process);
         self.node_count = node_count;
         Ok(())
@@ -143,6 +146,7 @@ impl Testbed {
                 last_progress = Instant::now();
                 self.print_progress(start, service_ids, replicas).await?;
             }
+
             if self.leader().is_engine() {
                 let running = self.running_tasks(service_ids).await?;
                 ensure!(
@@ -151,9 +155,11 @@ impl Testbed {
                 );
                 return Ok(());
             }
+
             while let Some(batch) = unconverged.peek() {
                 for status in self.service_statuses(batch).await? {
-                    let (running, desired) = (status.running_tasks, status.desired_tasks);
+                    let running = status.running_tasks;
+                    let desired = status.desired_tasks;
                     ensure!(
                         running >= desired,
                         "a service runs {running} of {desired} tasks"
@@ -220,6 +226,7 @@ impl Testbed {
             node.status().state() == node_status::State::Ready
                 && updated_at.is_ok_and(|time| time > since)
         };
+
         // Listing by the first character of the ID keeps the responses small.
         for id_prefix in ('0'..='9').chain('a'..='z') {
             let nodes = self

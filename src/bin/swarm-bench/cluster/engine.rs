@@ -29,6 +29,7 @@ pub(super) fn enter_private_network() -> anyhow::Result<()> {
         ip link add lan address 02:00:00:00:00:01 up type bridge
         ip addr add 192.0.2.254/24 dev lan
         exec "$0" "$@""#;
+
     if std::env::var_os(ISOLATED_VARIABLE).is_some() {
         return Ok(());
     }
@@ -55,7 +56,9 @@ impl EngineHost {
     pub fn create() -> anyhow::Result<EngineHost> {
         static NEXT_NUMBER: AtomicU8 = AtomicU8::new(1);
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let (name, ip) = (format!("engine{number}"), Ipv4Addr::new(192, 0, 2, number));
+        let name = format!("engine{number}");
+        let ip = Ipv4Addr::new(192, 0, 2, number);
+
         let script = format!(
             "ip netns add {name}
              ip link add {name} up master lan type veth peer name eth0 netns {name}
@@ -82,7 +85,8 @@ impl EngineHost {
 
     /// Returns a command whose process becomes `dockerd`. Further arguments go to `dockerd`.
     pub fn dockerd_command(&self) -> Command {
-        let (name, metrics_addr) = (&self.name, self.metrics_addr());
+        let name = &self.name;
+        let metrics_addr = self.metrics_addr();
         // Remove the PID files that a killed Engine leaves behind. It leaves no mounts, because it
         // runs in its own mount namespace.
         let script = format!(

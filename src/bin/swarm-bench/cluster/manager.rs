@@ -63,6 +63,7 @@ impl Manager {
         };
         manager.flags.extend_from_slice(&args.flags);
         manager.spawn()?;
+
         if let Program::Engine(host) = &manager.program {
             let result = match join {
                 Some(join) => {
@@ -85,8 +86,10 @@ impl Manager {
             Some(path) => path.to_owned(),
             None => sibling_program("swarmd")?,
         };
-        let (addr, metrics_addr) = (unused_loopback_addr()?, unused_loopback_addr()?);
+        let addr = unused_loopback_addr()?;
+        let metrics_addr = unused_loopback_addr()?;
         let control_socket = state_dir.with_extension("sock");
+
         let mut flags = vec![
             format!("--state-dir={}", state_dir.display()),
             format!("--listen-addr={addr}"),
@@ -99,6 +102,7 @@ impl Manager {
                 format!("--join-token={token}"),
             ]);
         }
+
         Ok(Manager {
             addr,
             control_socket,
@@ -133,6 +137,7 @@ impl Manager {
             .create(true)
             .append(true)
             .open(self.log_path());
+
         let process = command
             .env("SWARMD_CONFIG", "/dev/null")
             .args(&self.flags)
@@ -179,6 +184,7 @@ impl Manager {
         if self.process.is_none() || self.usage().is_ok() {
             return Ok(());
         }
+
         let log = fs::read_to_string(self.log_path())?;
         let lines: Vec<_> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(5)..].join("\n");
@@ -222,6 +228,7 @@ impl Manager {
         timeout(QUERY_TIMEOUT, scrape)
             .await?
             .context("cannot read the manager's metrics")?;
+
         Ok(response
             .lines()
             .filter(|line| line.starts_with(prefix))
@@ -242,6 +249,7 @@ impl Manager {
                 .any(|member| member.leader && member.addr == own_addr);
             return Ok(is_leader && members.len() >= voters);
         }
+
         let status = self.status().await?;
         let healthy = status.members.iter().filter(|member| {
             member.reachable && !member.learner && member.match_index >= status.commit_index

@@ -37,6 +37,7 @@ impl Cluster {
             dir,
         };
         cluster.wait_healthy().await?;
+
         for number in 1..manager_count {
             let joiner = cluster.start_joiner(args, number).await?;
             cluster.managers.push(joiner);

@@ -28,7 +28,9 @@ impl Usage {
             let path = format!("/proc/{pid}/{file}");
             fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
         };
-        let (stat, status) = (read("stat")?, read("status")?);
+        let stat = read("stat")?;
+        let status = read("status")?;
+
         let memory =
             |field| megabytes(&status, field).with_context(|| format!("process {pid} has exited"));
         Ok(Usage {

@@ -25,8 +25,8 @@ pub struct Measurement {
     pub log_entries: Option<u64>,
     /// Nodes that the leader has marked down since it started. Engines do not report them.
     pub nodes_marked_down: Option<u64>,
-    /// Sessions that the leader has opened since it started. Any beyond one for each node and
-    /// manager have begun again. Engines do not report them.
+    /// Sessions that the leader has opened since it started. Each node and manager needs one, so
+    /// any excess counts reconnections. Engines do not report them.
     pub sessions_opened: Option<u64>,
     /// CPU time of the load generator: the benchmark itself and its simulated nodes.
     pub generator_cpu_seconds: f64,
@@ -100,6 +100,7 @@ impl Stopwatch {
         let after = leader.usage()?;
         let generator_cpu = testbed.generator_cpu()?.saturating_sub(self.generator_cpu);
         let indexes = self.last_index.zip(last_index(leader).await?);
+
         Ok(Measurement {
             work,
             tasks,

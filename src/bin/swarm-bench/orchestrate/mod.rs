@@ -118,6 +118,7 @@ pub async fn run(format: Format, args: OrchestrateArgs) -> anyhow::Result<()> {
     );
     args.cluster.isolate_if_engine()?;
     let disk = DiskSpeed::measure(&args.cluster.dir)?;
+
     let mut rows = Vec::new();
     for workload in &args.work {
         rows.extend(measure(*workload, &args).await?);
@@ -136,6 +137,7 @@ async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<V
     } else {
         1
     };
+
     let testbed = Testbed::start(&args.cluster, managers, args.timeout).await?;
     let mut run = Run::new(testbed, tasks, nodes);
     match workload {

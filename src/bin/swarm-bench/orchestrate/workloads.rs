@@ -93,6 +93,7 @@ impl Run {
     pub async fn serial_update(&mut self) -> Result<()> {
         self.testbed.add_nodes(self.nodes).await?;
         let service_id = self.start_service(None).await?;
+
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         self.replace_tasks(&service_id, 1).await?;
         let steps = self.tasks;
@@ -114,6 +115,7 @@ impl Run {
         self.tasks = self.tasks.next_multiple_of(tasks_per_stack);
         services::enlarge_ingress(&self.testbed.control).await?;
         self.testbed.add_nodes(self.nodes).await?;
+
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         let service_ids = futures::stream::iter(0..self.tasks / tasks_per_stack)
             .map(|_| Stack::deploy(&self.testbed.control))
@@ -135,6 +137,7 @@ impl Run {
         self.testbed.add_nodes(self.nodes).await?;
         let network_id = self.create_large_overlay().await?;
         let control = self.testbed.control.clone();
+
         let tenth = self.tasks.div_ceil(10);
         for numbers in [0..tenth, tenth..9 * tenth, 9 * tenth..10 * tenth] {
             let work = format!(
@@ -148,6 +151,7 @@ impl Run {
             };
             self.record_p99(work, numbers.count(), create).await?;
         }
+
         let request = ListServicesRequest::default;
         let list = async || Ok(control.clone().list_services(request()).await?);
         self.record_p99("list services, p99".to_owned(), 100, list)
@@ -174,6 +178,7 @@ impl Run {
     /// Measures the start of all tasks, in services of [`LARGE_SERVICE_REPLICAS`].
     pub async fn create_large_services(&mut self) -> Result<()> {
         self.testbed.add_nodes(self.nodes).await?;
+
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         let specs = (0..self.tasks)
             .step_by(LARGE_SERVICE_REPLICAS as usize)
@@ -216,6 +221,7 @@ impl Run {
         self.testbed.wait_running(&[service_id], self.nodes).await?;
         let work = "a new task runs on every node".to_owned();
         self.record(&stopwatch, work).await?;
+
         let stored = self.testbed.stored_tasks().await?;
         let replaced = stored.saturating_sub(self.tasks + 1 + self.nodes);
         ensure!(replaced == 0, "{replaced} tasks were replaced");
@@ -257,6 +263,7 @@ impl Run {
     pub async fn list_configs(&mut self, swarmctl: &Path, total_mb: u64) -> Result<()> {
         // Without a restart, listing could reuse memory that the writes freed, hiding its cost.
         self.restart_with_configs(total_mb).await?;
+
         let testbed = &self.testbed;
         let stopwatch = Stopwatch::start(testbed).await?;
         let output = tokio::process::Command::new(swarmctl)
@@ -270,13 +277,14 @@ impl Run {
             "swarmctl failed: {}",
             String::from_utf8_lossy(&output.stderr)
         );
+
         let work = format!("config ls with {total_mb} MB of configs");
         self.record(&stopwatch, work).await
     }
 
-    /// Creates services that each wait for a missing one, and then some of the missing ones.
-    /// Reports the time from a dependency's having settled until a client can read that its
-    /// dependent was told to start.
+    /// Creates services whose dependencies do not exist yet, and then creates some of those
+    /// dependencies. Reports the time from when a dependency becomes ready until a client can read
+    /// that its dependent was told to start.
     pub async fn start_after_dependency(&mut self) -> Result<()> {
         self.testbed.add_nodes(self.nodes).await?;
         let mut dependents = Vec::new();
@@ -290,6 +298,7 @@ impl Run {
             self.poll_task(id, |task| task.status().state() == TaskState::Ready)
                 .await?;
         }
+
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         let mut latencies = Vec::new();
         for (number, dependent) in (0..DEPENDENT_SAMPLES).zip(&dependents) {
@@ -304,6 +313,7 @@ impl Run {
             let latency = (reported_at + SETTLING_TIME).elapsed();
             latencies.push(latency.context("a task started before its dependency was ready")?);
         }
+
         let [median, worst] = percentiles(latencies, [50, 100]);
         for (name, latency) in [("median", median), ("worst", worst)] {
             let work = format!(
@@ -341,7 +351,9 @@ impl Run {
             .get_or_insert_default()
             .service_ids
             .push(service_id.to_owned());
-        let (mut control, started) = (self.testbed.control.clone(), Instant::now());
+
+        let mut control = self.testbed.control.clone();
+        let started = Instant::now();
         while started.elapsed() < Duration::from_secs(120) {
             let tasks = control
                 .list_tasks(request.clone())
@@ -379,6 +391,7 @@ impl Run {
             spec.update.get_or_insert_default().parallelism = parallelism;
         })
         .await?;
+
         let final_state = async || {
             let service = services::get_service(control, service_id).await?;
             match service.update_status().state() {
@@ -405,6 +418,7 @@ impl Run {
         let spec = || service_spec(1, bare_container(), None);
         let create = async || services::create_service(&self.testbed.control, spec()).await;
         let service_id = self.testbed.wait(create).await?;
+
         let request = ListTasksRequest {
             filters: Some(list_tasks_request::Filters {
                 service_ids: vec![service_id],
@@ -438,6 +452,7 @@ impl Run {
             request().await?;
             latencies.push(start.elapsed());
         }
+
         let [p99] = percentiles(latencies, [99]);
         let total = stopwatch.read(&self.testbed, work, self.tasks).await?;
         self.add_row(Measurement {
