@@ -39,6 +39,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
         Some(progress) => progress.track_sync(work),
         None => work(),
     };
+
     #[cfg(test)]
     if crate::testutil::determinism::is_enabled() {
         return tokio::spawn(async move { work() });
@@ -111,6 +112,7 @@ impl BlockingQueue {
                 let _ = done.send(catch_unwind(AssertUnwindSafe(work)));
             }
         }));
+
         let result = result.await.expect("a job that is awaited is run");
         result.unwrap_or_else(|panic| resume_unwind(panic))
     }
@@ -118,6 +120,7 @@ impl BlockingQueue {
     fn push(&self, job: Box<dyn FnOnce() + Send>) {
         let mut jobs = self.0.lock();
         jobs.waiting.push_back(job);
+
         if jobs.unused_threads > 0 {
             jobs.unused_threads -= 1;
             let shared = Arc::clone(&self.0);
@@ -151,7 +154,8 @@ pub(crate) async fn sleep_until(deadline: Option<Instant>) {
 /// wake the process once, not five times.
 pub(crate) async fn sleep_aligned(interval: Duration) {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let (origin, now) = (*ORIGIN, Instant::now());
+    let origin = *ORIGIN;
+    let now = Instant::now();
     let phase = (now - origin).as_nanos() % interval.as_nanos().max(1);
     tokio::time::sleep_until(now + interval - Duration::from_nanos(phase as u64)).await;
 }

@@ -37,11 +37,13 @@ pub fn disable_core_dumps() {
     // takes CAP_SYS_PTRACE, which root lacks in a container.
     let is_observed = cfg!(debug_assertions)
         && std::env::var_os("SWARM_TEST_DUMPABLE").is_some_and(|value| value == "1");
+
     let mut limit = rustix::process::getrlimit(Resource::Core);
     limit.current = Some(0);
     let mut result = rustix::process::setrlimit(Resource::Core, limit);
-    // A crash reporter in `kernel.core_pattern` may ignore the limit, but gets nothing of a process
-    // that is not dumpable. Another user than root would lose the access to its files in `/proc`.
+
+    // A crash reporter in `kernel.core_pattern` may ignore the limit, so also mark the process as
+    // not dumpable. Only root does so: any other user would lose access to `/proc/self`.
     if rustix::process::geteuid().is_root() && !is_observed {
         result = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
     }
@@ -54,6 +56,7 @@ pub fn disable_core_dumps() {
 pub(crate) fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.env_clear().stdin(Stdio::null()).process_group(0);
+
     let nofile_limit = ORIGINAL_NOFILE_LIMIT.get().copied();
     let setup = move || {
         close_on_exec_above_stdio()?;
@@ -97,7 +100,8 @@ impl Drop for ProcessGroup {
 }
 
 fn close_on_exec_above_stdio() -> io::Result<()> {
-    let (last, flags) = (libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC);
+    let last = libc::c_uint::MAX;
+    let flags = libc::CLOSE_RANGE_CLOEXEC;
     // The glibc that releases are linked against has no wrapper for this call.
     // SAFETY: the call takes no pointers; it only sets flags of descriptors.
     if unsafe { libc::syscall(libc::SYS_close_range, 3, last, flags) } == 0 {
@@ -107,6 +111,7 @@ fn close_on_exec_above_stdio() -> io::Result<()> {
     if !matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EINVAL)) {
         return Err(error);
     }
+
     // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
     let limit = rustix::process::getrlimit(Resource::Nofile).current;
     // If the limit is unset or huge, stop at the kernel's default maximum (`fs.nr_open`).

@@ -40,7 +40,7 @@ const SUMMARY: &str = "\
 - No task was lost or restarted.
 - swarm-db read the raft log and the RocksDB tables of a stopped manager.";
 
-/// Tells the story. The managers listen on `ports`. Returns the output of `swarm-db inspect`.
+/// Runs the demo. The managers listen on `ports`. Returns the output of `swarm-db inspect`.
 pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     let started = Instant::now();
     let addresses = BTreeMap::from_iter(MANAGERS.into_iter().zip(ports));
@@ -61,6 +61,7 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     demo.connect("m1");
     demo.wait_for_ready(&["m1"]).await?;
     let cluster_id = demo.cluster_id().await?;
+
     let tokens = demo.query("cluster tokens").await?;
     let join = |manager: &str, role: &str| {
         let port = addresses[manager];
@@ -79,6 +80,7 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     demo.wait_for_ready(&[&MANAGERS[..], &WORKERS].concat())
         .await?;
     demo.wait_for_voters(3).await?;
+
     // A worker that is silent for three heartbeats loses its tasks. Allow for a busy machine.
     demo.run("swarmctl cluster update --dispatcher-heartbeat 30s")
         .await?;
@@ -107,7 +109,8 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
     let leader = demo.wait_for_leader(&MANAGERS).await?;
     let mut others = MANAGERS.to_vec();
     others.retain(|name| *name != leader);
-    let (second, survivor) = (others[0], others[1]);
+    let second = others[0];
+    let survivor = others[1];
     demo.kill(leader, "KILL", Signal::KILL).await?;
     demo.connect(survivor);
     demo.wait_for_leader(&others).await?;
@@ -181,6 +184,7 @@ pub async fn story(demo: &mut Demo, ports: [u16; 3]) -> Result<String> {
 
     say(&format!("Done in {} s", started.elapsed().as_secs()));
     println!("{SUMMARY}");
+
     say("Next, run a stack file of your own. This command prints the steps");
     let swarmd = demo.programs.join("swarmd");
     println!("$ {} dev", shlex::try_quote(&swarmd.to_string_lossy())?);
@@ -192,6 +196,7 @@ async fn main() -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
+
     let this_program = std::env::current_exe()?;
     let programs = this_program.parent().context("cannot find swarmd")?;
     let mut demo = Demo::new(programs, TempDir::with_prefix("swarm-demo.")?);
@@ -283,6 +288,7 @@ impl Demo {
         let node = self.nodes.get_mut(name).context("no such node")?;
         println!("$ kill -{signal_name} {}    # {name}", node.id());
         kill_process(Pid::from_child(node), signal)?;
+
         let deadline = Instant::now() + TIMEOUT;
         while node.try_wait()?.is_none() {
             ensure!(Instant::now() < deadline, "{name} did not stop");
@@ -306,6 +312,7 @@ impl Demo {
             let output = self.output(line, Stdio::inherit()).await?;
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             print!("{text}");
+
             if output.status.code() != Some(EXIT_NO_LEADER) || Instant::now() > deadline {
                 ensure!(
                     output.status.success(),
@@ -351,6 +358,7 @@ impl Demo {
             if let Some(selected) = json.ok().and_then(&select) {
                 return Ok(selected);
             }
+
             self.check_nodes()?;
             let text = [output.stdout, output.stderr].concat();
             let text = String::from_utf8_lossy(&text);
@@ -438,11 +446,13 @@ impl Demo {
             test_kill_process(pid).with_context(|| format!("task {id} has no process"))?;
             tasks.insert(id.to_owned(), pid);
         }
+
         let is_kept = |(id, pid)| tasks.get(id) == Some(pid);
         ensure!(
             tasks.len() == count && known.iter().all(is_kept),
             "a task was restarted: {known:?} became {tasks:?}"
         );
+
         if !known.is_empty() {
             println!(
                 "# The {} earlier tasks still have the same processes.",

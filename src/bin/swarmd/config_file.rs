@@ -49,6 +49,7 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
         Some(("leave", flags)) => (flags, true),
         Some(_) => return Ok(args),
     };
+
     for setting in load(flags.get_one::<PathBuf>("config").map(PathBuf::as_path))? {
         if is_leave && setting.id != "state_dir" {
             continue;
@@ -61,6 +62,7 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
             args.extend(setting.args.into_iter().map(OsString::from));
         }
     }
+
     if !is_leave && takes_default_backup_dir(&args) {
         args.push(format!("--backup-dir={PACKAGED_BACKUP_DIR}").into());
     }
@@ -88,6 +90,7 @@ fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
         }
         text => text.with_context(|| format!("cannot read {}", path.display()))?,
     };
+
     let location = |offset: usize| {
         let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
         format!("{}:{}", path.display(), newlines.count() + 1)
@@ -97,6 +100,7 @@ fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
         let offset = error.span().unwrap_or_default().start;
         anyhow!("{}: {}", location(offset), error.message())
     })?;
+
     let mut command = Cli::command();
     command.build();
     let settings = table.get_ref().iter().map(|(key, value)| {
@@ -111,6 +115,7 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
         !COMMAND_LINE_ONLY.contains(&key),
         "{key} can only be given as a flag"
     );
+
     let clap_error_for = |arg: &str| command.clone().try_get_matches_from(["swarmd", arg]).err();
     let Some(flag) = command.get_arguments().find(|flag| has_name(flag, key)) else {
         let error = clap_error_for(&format!("--{key}"));
@@ -122,6 +127,7 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
             None => bail!("unknown key {key:?}; keys are the flags that `swarmd --help` lists"),
         }
     };
+
     let to_argument = |value: &DeValue| {
         let arg = match value {
             DeValue::String(text) => format!("--{key}={text}"),
@@ -140,6 +146,7 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
         }
         Ok(arg)
     };
+
     let args = match (flag.get_action(), value) {
         (ArgAction::SetTrue, DeValue::Boolean(true)) => vec![format!("--{key}")],
         (ArgAction::SetTrue, DeValue::Boolean(false)) => Vec::new(),

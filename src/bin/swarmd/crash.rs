@@ -1,4 +1,5 @@
-//! Failpoints that kill, fail or block the process, configured through the environment. Test builds only.
+//! Failpoints that kill, fail or block the process, configured through the environment. They exist
+//! only in test builds.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -44,6 +45,7 @@ fn arm_from_env<T: std::str::FromStr, A: Fn() + Send + Sync + 'static>(
     let Ok(text) = std::env::var(variable) else {
         return;
     };
+
     let parts = text.rsplit_once(':');
     let Some((point, Ok(argument))) = parts.map(|(point, text)| (point, text.parse())) else {
         eprintln!("invalid {variable}: {text}");

@@ -26,6 +26,7 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
         ),
         Err(_) => return leave_offline(state_dir),
     };
+
     let mut client = NodeClient::new(channel);
     let response = tokio::select! {
         response = client.leave(LeaveNodeRequest { force }) => response,
@@ -34,6 +35,7 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     let response = response
         .map_err(|status| anyhow::anyhow!("{}", status.message()))?
         .into_inner();
+
     println!(
         "Node {id} left the cluster. To remove it from the node list, run `swarmctl node rm \
          {id}` on a manager.",
@@ -65,6 +67,7 @@ fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
     if !state_dir.is_dir() {
         bail!("there is no state directory at {}", state_dir.display());
     }
+
     let state_dir = StateDir::open(state_dir).context("cannot erase the node")?;
     let outcome = match locked::erase_or_quarantine(&state_dir)? {
         Some(path) => format!("The node's state was moved to {}", path.display()),

@@ -46,10 +46,12 @@ fn main() -> ExitCode {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     #[cfg(feature = "failpoints")]
     crash::arm_failpoints();
+
     let cli = match config_file::extend_args(std::env::args_os().collect()) {
         Ok(args) => Cli::parse_from(args),
         Err(error) => return usage_error(error),
     };
+
     dispatch(cli).unwrap_or_else(|error| {
         eprintln!("Error: {}", error_chain(&error));
         if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
@@ -92,6 +94,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             start_logging(LogLevel::default(), /* json */ false)?;
             let mut socket = settings::api_socket(listen.into(), None)?;
             socket.inherited = notify::Inherited::take()?.socket;
+
             // One thread is enough to copy bytes, and keeps the process small.
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -107,11 +110,13 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
 fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     start_logging(cli.node.log_level, cli.node.log_json)?;
     raise_open_files_limit();
+
     if cli.node.dry_run {
         let dir = StateDir::open_shared(&cli.node.state_dir)?;
         print!("{}", offline::preview(&dir, &cli.keys.read()?)?);
         return Ok(ExitCode::SUCCESS);
     }
+
     if let Err(error) = settings::validate_flags(&cli.node, &cli.backups) {
         return Ok(usage_error(error));
     }
@@ -121,11 +126,13 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
         return Ok(configs.map_or_else(usage_error, |_| ExitCode::SUCCESS));
     }
     let (mut daemon, mut config) = configs?;
+
     let inherited = notify::Inherited::take()?;
     if let Some(first) = daemon.api_sockets.first_mut() {
         first.inherited = inherited.socket;
     }
     config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
+
     let runtime = runtime::build()?;
     let raft_runtime = runtime::build_for_raft()?;
     config.raft_runtime = Some(raft_runtime.handle().clone());
@@ -142,6 +149,7 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
         .add_directive("h2=error".parse()?)
         // raft-engine mistakes preallocated zeros for corruption; our log scan finds real cases.
         .add_directive("raft_engine::file_pipe_log::pipe_builder=error".parse()?);
+
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(std::io::stderr().is_terminal())
@@ -162,15 +170,18 @@ async fn run_node(
 ) -> anyhow::Result<ExitCode> {
     let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
     let status = daemon.status();
+
     // The daemon is polled first, so that its sockets are bound before systemd is told it is ready.
     let result = tokio::select! {
         biased;
         result = daemon.run(request, || keys.read()) => result,
         never = notify::report(status.clone()) => match never {},
     };
+
     let has_started = !status.borrow().id.is_empty();
     match result {
-        // Tell systemd not to retry: the flag would act as soon as the other managers are down.
+        // Tell systemd not to retry a refused `--force-new-cluster`. A retry would force the
+        // recovery unattended, as soon as the other managers happen to be down.
         Err(error) if request.is_some() && !has_started => Ok(usage_error(error)),
         result => result.map(|()| ExitCode::SUCCESS),
     }
@@ -182,6 +193,7 @@ fn shutdown_on_signal() -> anyhow::Result<CancellationToken> {
     let mut terminate = signal(SignalKind::terminate())?;
     let shutdown = CancellationToken::new();
     let token = shutdown.clone();
+
     tokio::spawn(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

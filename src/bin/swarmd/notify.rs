@@ -38,6 +38,7 @@ impl Inherited {
         let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
         let mut fds = listenfd::ListenFd::from_env();
         let mut inherited = Inherited::default();
+
         if let Some(position) = names.split(':').position(|name| name == KEY_FD_NAME)
             && let Some(fd) = fds.take_raw_fd(position)?
         {
@@ -46,6 +47,7 @@ impl Inherited {
             rustix::io::fcntl_setfd(&memory, FdFlags::CLOEXEC)?;
             inherited.key_memory = Some(memory);
         }
+
         // Sockets come before stored descriptors.
         inherited.socket = fds
             .take_unix_listener(0)
@@ -65,6 +67,7 @@ fn store_key_memory(memory: BorrowedFd<'_>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&fds));
+
     let message = format!("FDSTORE=1\nFDNAME={KEY_FD_NAME}");
     let data = [IoSlice::new(message.as_bytes())];
     rustix::net::sendmsg(&socket, &data, &mut ancillary, SendFlags::empty())?;
@@ -95,6 +98,7 @@ async fn feed_watchdog(socket: OsString) {
     let Some(micros) = timeout.and_then(|text| text.parse().ok()) else {
         return;
     };
+
     loop {
         if let Err(error) = send(&socket, "WATCHDOG=1") {
             tracing::warn!(%error, "cannot notify the service manager");

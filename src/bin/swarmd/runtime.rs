@@ -22,8 +22,10 @@ pub fn build() -> anyhow::Result<Runtime> {
     let threads = std::thread::available_parallelism().map_or(WORKER_THREADS_MIN, |n| n.get());
     let threads = threads.max(WORKER_THREADS_MIN);
     let threads_started = AtomicUsize::new(0);
+
     let timer = Arc::new(BusyTimer::new(threads).context("cannot create a timer")?);
-    let (on_park, on_unpark) = (timer.clone(), timer.clone());
+    let on_park = timer.clone();
+    let on_unpark = timer.clone();
     let runtime = Builder::new_multi_thread()
         .worker_threads(threads)
         .on_thread_park(move || on_park.worker_parked())
@@ -35,6 +37,7 @@ pub fn build() -> anyhow::Result<Runtime> {
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
+
     let handle = runtime.handle().clone();
     std::thread::Builder::new()
         .name("net-waker".into())
@@ -82,6 +85,7 @@ impl BusyTimer {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
+
         let timer = BusyTimer {
             // SAFETY: the descriptor is open, and has no other owner.
             timer: unsafe { File::from_raw_fd(fd) },

@@ -35,6 +35,7 @@ pub fn load(
         engine_socket: flags.pair_engine.clone(),
         engine_unit: flags.pair_engine_unit.clone(),
     };
+
     let mut node = node_config(flags)?;
     node.backups = backup_options(backups, daemon.engine_socket.is_some())?;
     node.keys.autolock = autolock;
@@ -47,6 +48,7 @@ pub fn api_socket(setting: ListenerSetting, group: Option<&str>) -> anyhow::Resu
     if let ListenAddress::Tcp(_, files) = &setting.address {
         files.check()?;
     }
+
     let own_group = rustix::process::getegid().as_raw();
     let group = match setting.group.as_deref().or(group) {
         Some(name) => group_id(name)?,
@@ -66,6 +68,7 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
     }
+
     let mut addresses = HashSet::new();
     for ListenerSetting { address, scope, .. } in &flags.listen_docker_api {
         if !addresses.insert(address.to_string()) {
@@ -80,6 +83,7 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
             );
         }
     }
+
     if flags.raft_tick.is_zero() {
         bail!("--raft-tick must be longer than zero");
     }
@@ -90,10 +94,12 @@ pub fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Resul
             flags.heartbeat_tick
         );
     }
+
     let interval = backups.backup_interval;
     if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
         bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
     }
+
     receivers(flags)?;
     flags.network.config().map(drop)
 }
@@ -111,14 +117,17 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         .pair_engine
         .is_some()
         .then(|| format!("{system_name}-swarmd"));
+
     let host = flags.hostname.as_deref().unwrap_or(&system_name);
     let notifier = Notifier::new(host.to_owned(), receivers(&flags)?);
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
+
     let listen_remote = parse_socket_addr("--listen-addr", &flags.listen_addr)?;
     if let Some(address) = &flags.advertise_addr {
         // Validate it now: a worker would otherwise notice a bad address only once it is promoted.
         advertise(Some(address), listen_remote, &all_addresses()?)?;
     }
+
     Ok(NodeConfig {
         listen_remote,
         availability: flags.availability,
@@ -159,6 +168,7 @@ fn backup_options(flags: BackupFlags, is_paired: bool) -> anyhow::Result<BackupO
         // Fail at startup rather than at the first backup.
         read_passphrase(path)?;
     }
+
     Ok(BackupOptions {
         interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),
         directory: flags.backup_dir.map(absolute).transpose()?,
