@@ -51,7 +51,8 @@ pub fn merged<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
 /// an address that is given out again.
 pub fn stale_mount_command(container: &str) -> String {
     const TASK_ID_CHARS: usize = 25;
-    match Vec::from_iter(container.rsplitn(3, '.'))[..] {
+    let parts: Vec<&str> = container.rsplitn(3, '.').collect();
+    match parts[..] {
         [task, _, service] if task.len() == TASK_ID_CHARS => {
             format!("docker service update --force {service}")
         }
@@ -72,7 +73,10 @@ pub fn swarmd_id(node: &Node) -> Option<&str> {
 /// Returns the ID of the `swarmd` node that clients do not see behind an Engine. While the Engine
 /// is itself a manager, both are raft members and are shown.
 pub fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
-    swarmd_id(engine).filter(|_| is_worker(engine))
+    if !is_worker(engine) {
+        return None;
+    }
+    swarmd_id(engine)
 }
 
 /// Returns whether a node is down because its Engine now has another node ID.
@@ -88,10 +92,11 @@ pub(crate) fn is_worker(node: &Node) -> bool {
 /// Returns the [`NodeRole`] used for placement: a paired Engine that is a worker has the role of
 /// its `swarmd`. Certificates and authorization use `node.role` instead.
 pub(crate) fn effective_role(node: &Node) -> i32 {
+    if node.role() != NodeRole::Worker {
+        return node.role;
+    }
     let inherited = entry_value(node, ROLE_KEY).and_then(NodeRole::from_str_name);
-    inherited
-        .filter(|_| node.role() == NodeRole::Worker)
-        .map_or(node.role, i32::from)
+    inherited.map_or(node.role, i32::from)
 }
 
 /// Records the pair in both nodes, replacing any previous record except its addresses.
@@ -100,11 +105,15 @@ pub fn link(swarmd: &mut Node, engine: &mut Node) {
         swarmd.spec.get_or_insert_default(),
         [entry(ENGINE_KEY, &engine.id)],
     );
+
     let entries = [
         entry(SWARMD_KEY, &swarmd.id),
         entry(ROLE_KEY, swarmd.role().as_str_name()),
     ];
-    let addresses = Vec::from_iter(record_entries(engine).filter(|e| is_address(e)).cloned());
+    let addresses: Vec<IndexEntry> = record_entries(engine)
+        .filter(|e| is_address(e))
+        .cloned()
+        .collect();
     set_record(
         engine.spec.get_or_insert_default(),
         entries.into_iter().chain(addresses),
@@ -176,9 +185,11 @@ pub(crate) fn preserve_record(stored: &Node, spec: &mut NodeSpec) {
 /// The keys that an Engine had while its host was an autolocked manager.
 #[derive(Debug, Default)]
 pub(crate) struct RetiredKeys {
-    /// The start of the last one's certificate, in Unix seconds. All earlier ones are retired too.
+    /// The `notBefore` time of the last retired certificate, in Unix seconds. All certificates that
+    /// begin earlier are retired too.
     pub not_before: i64,
-    /// The hash of the last one, whose successor may have the same start.
+    /// The hash of the last retired key. The time alone is not enough, because the next certificate
+    /// may have the same `notBefore`.
     pub fingerprint: String,
 }
 

@@ -48,6 +48,7 @@ pub(crate) fn map_fields<E>(
             *entry = format!("{name}={value}");
         }
     }
+
     for mount in &mut spec.mounts {
         mount.source = f(&"a mount source", &mount.source)?;
         mount.target = f(&"a mount target", &mount.target)?;
@@ -61,6 +62,7 @@ pub(crate) fn map_fields<E>(
             }
         }
     }
+
     spec.hostname = f(&"the hostname", &spec.hostname)?;
     Ok(())
 }

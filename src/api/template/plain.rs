@@ -88,6 +88,7 @@ fn parse_command(action: &str) -> Option<Reference<'_>> {
     let Some(quote) = action.find(['"', '`']) else {
         return FIELDS.contains(&action).then_some(Reference::Field);
     };
+
     let (function, argument) = action.split_at(quote);
     let argument = unquote(argument)?;
     let mut words = function.split_ascii_whitespace();

@@ -44,7 +44,10 @@ impl Registries for ControlService {
     ) -> Result<Response<ListLoginsResponse>, Status> {
         let response = self.list(|view| {
             let stored = view.find::<Secret>(registries::all_logins())?;
-            let mut logins = Vec::from_iter(stored.iter().map(|login| registries::describe(login)));
+            let mut logins: Vec<RegistryLogin> = stored
+                .iter()
+                .map(|login| registries::describe(login))
+                .collect();
             logins.sort_by(|a, b| a.host.cmp(&b.host));
             Ok(ListLoginsResponse { logins })
         });
@@ -54,7 +57,8 @@ impl Registries for ControlService {
 
 fn create(tx: &mut Tx, request: CreateLoginRequest) -> ControlResult<RegistryLogin> {
     let registry = parse_host(&request.host)?;
-    let (username, password) = (&request.username, &request.password);
+    let username = &request.username;
+    let password = &request.password;
     let is_forbidden = |c: char| c == ':' || c.is_control();
     if !(1..=USERNAME_BYTES_MAX).contains(&username.len()) || username.contains(is_forbidden) {
         return Err(ControlError::invalid(format!(
@@ -67,17 +71,21 @@ fn create(tx: &mut Tx, request: CreateLoginRequest) -> ControlResult<RegistryLog
             "cannot log in to {registry}: the password must have 1 to {PASSWORD_BYTES_MAX} bytes"
         )));
     }
+
     if let Some(id) = find_engine_manager(&tx.find(By::Role(NodeRole::Manager))?) {
         return Err(ControlError::precondition(format!(
             "cannot log in to {registry}: manager {id} is a Docker Engine, which would ignore the \
              login; finish the migration first"
         )));
     }
+
     let mut login = registries::new_login(&registry, username, password);
     if let Some(old) = registries::find_login(&*tx, &registry)? {
-        (login.id, login.meta) = (old.id.clone(), old.meta);
+        login.id = old.id.clone();
+        login.meta = old.meta;
         return Ok(registries::describe(&*tx.update(login)?));
     }
+
     if tx.count::<Secret>(registries::all_logins())? >= LOGINS_MAX {
         return Err(ControlError::ResourceExhausted(format!(
             "cannot log in to {registry}: the cluster has {LOGINS_MAX} logins; remove some with \
@@ -95,7 +103,8 @@ fn remove(tx: &mut Tx, host: &str) -> ControlResult<RegistryLogin> {
     Ok(registries::describe(&login))
 }
 
-/// The error does not repeat the text, which is logged and may be a URL with a password.
+/// Parses a registry host. The error is logged, so it omits the input, which may be a URL with a
+/// password.
 fn parse_host(host: &str) -> ControlResult<String> {
     parse_domain(host).ok_or_else(|| {
         ControlError::invalid(

@@ -197,6 +197,7 @@ impl ControlService {
             .add_service(NodesServer::new(self.clone()))
             .add_service(RestoreServer::new(self.clone()))
             .add_service(RegistriesServer::new(self.clone()));
+
         let routes = list::route::<ListConfigsRequest>(routes, self);
         let routes = list::route::<ListNetworksRequest>(routes, self);
         let routes = list::route::<ListNodesRequest>(routes, self);
@@ -222,6 +223,7 @@ impl ControlService {
         let Some(scope) = self.actor.scope.clone() else {
             return Ok(spec);
         };
+
         let store = self.store.clone();
         let checked = blocking(move || -> ControlResult<S> {
             scope.check_bounds(&spec)?;
@@ -357,7 +359,8 @@ impl ControlService {
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<R> {
         if self.actor.scope.is_some() {
-            // A limited role must keep its turn until the commit, so it needs a task of its own.
+            // A limited role must hold the lock on the stack index until the commit, even if the
+            // caller is cancelled, so its write needs a task of its own.
             let control = self.clone();
             return self.write(async move { control.transact(f).await }).await;
         }
@@ -371,6 +374,8 @@ impl ControlService {
         &self,
         f: impl FnOnce(&mut Tx) -> ControlResult<R> + Send,
     ) -> ControlResult<R> {
+        // The writes of a limited role are rate-limited, and run one at a time so that each is
+        // authorized against the results of all earlier ones.
         let mut limits = None;
         if let Some(scope) = &self.actor.scope {
             let share = self.shares.of(&self.actor.listener);
@@ -378,24 +383,31 @@ impl ControlService {
             let managers = self.members.members().unwrap_or_default();
             limits = Some((scope, share, self.stacks.turn(&self.store).await?, managers));
         }
+
         let run = |tx: &mut Tx| -> ControlResult<(R, bool)> {
             let result = f(tx)?;
+
+            // Check the resulting changes rather than the request, so that all RPCs share the
+            // rules.
             if let Some((scope, _, index, managers)) = &mut limits {
                 access::authorize(scope, tx, index, managers)?;
             }
             let changes = tx.changed();
             validate::disk::check(tx, &changes)?;
             validate::managers::check(tx, &changes, &*self.members)?;
+
             access::record_volumes_with_options(tx, &changes)?;
             if self.is_recording(tx)? {
                 record(tx, &self.author(), &changes)?;
             }
+
             if let Some((_, share, ..)) = &limits {
                 share.charge(tx);
             }
             Ok((result, changes.is_empty()))
         };
         let (result, is_unchanged) = self.store.update(run).await?;
+
         // Without a commit, nothing has shown that the transaction saw the current state.
         if is_unchanged {
             self.confirm_leader().await?;

@@ -35,6 +35,7 @@ impl Restore for ControlService {
         let control = self.acting_for(&request)?;
         let old_host_addr = self.old_hosts.running_at();
         let ignores_old_host = request.get_ref().ignores_old_host;
+
         let resume = control.update(move |tx| {
             if restore::phase(&*tx)?.is_paused() {
                 if !ignores_old_host && let Some(addr) = old_host_addr {
@@ -49,6 +50,7 @@ impl Restore for ControlService {
             Ok(())
         });
         control.finish("resume_cluster", resume.await)?;
+
         tracing::info!(target: "audit", user = control.actor.user, "resuming the cluster");
         Ok(Response::new(ResumeClusterResponse {}))
     }
@@ -61,6 +63,7 @@ impl Restore for ControlService {
         let nodes = control
             .list_for_write(|view| Ok(restore::nodes(view)?))
             .await?;
+
         let mut removed = 0;
         for node in nodes {
             let result = control.update(move |tx| remove_ended(tx, &node.node_id));
@@ -87,6 +90,7 @@ impl Restore for ControlService {
         let AcceptVolumesRequest { names, allow_empty } = request.clone();
         let accept = control.update(move |tx| awaited_volumes::accept(tx, &request));
         control.finish("accept_volumes", accept.await)?;
+
         let user = &control.actor.user;
         tracing::info!(target: "audit", user, ?names, allow_empty, "accepted volumes");
         Ok(Response::new(AcceptVolumesResponse {}))
@@ -101,7 +105,7 @@ impl Restore for ControlService {
             Ok(CheckDowngradeResponse {
                 release: PREVIOUS_RELEASE.to_owned(),
                 obstacles: downgrade::obstacles(view)?,
-                services_with_lookups: Vec::from_iter(lookup_users),
+                services_with_lookups: lookup_users.into_iter().collect(),
             })
         });
         let mut response = response.await?;
@@ -142,10 +146,12 @@ fn remove_ended(tx: &mut Tx, node_id: &str) -> ControlResult<u64> {
         let message = format!("cannot remove the placeholders: {}", restore::PAUSED);
         return Err(ControlError::precondition(message));
     }
+
     let mut removed = 0;
     restore::edit_node(tx, node_id, |node| {
         removed = node.placeholders.len() - node.running_count();
-        node.placeholders.retain(|_, it| !it.has_ended);
+        node.placeholders
+            .retain(|_, placeholder| !placeholder.has_ended);
     })?;
     Ok(removed as u64)
 }

@@ -68,7 +68,9 @@ impl ControlService {
             }),
             ..Default::default()
         };
-        // The secret of another stack is refused later, by an error that tells nothing of its users.
+
+        // Check the secret's users only for its owner, since that error names them. Any other
+        // client is refused later, when the transaction is authorized.
         let scope = self.actor.scope.as_ref();
         let is_owner = scope.is_none_or(|scope| scope.owns(requested.spec().annotations()));
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
@@ -81,6 +83,7 @@ impl ControlService {
             }
             Ok(secret)
         };
+
         let secret = self.update(update).await?;
         let secret = Some(without_data(&secret));
         Ok(Response::new(UpdateSecretResponse { secret }))

@@ -71,12 +71,15 @@ impl ControlService {
         request: RemoveTaskRequest,
     ) -> ControlResult<Response<RemoveTaskResponse>> {
         required(&request.task_id)?;
+
         let control = self.clone();
         self.write(async move {
             let id = request.task_id.as_str();
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
                 let task = fetch::<Task>(tx, id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
+                // A task that may still be writing stays in the store until its node has stopped
+                // it, so that its replacement can wait for that.
                 if writes_to_mount(&task) && !has_stopped(&task) {
                     dismiss(tx, id, Dismissal::TaskRemoved)?;
                 } else {
@@ -85,6 +88,7 @@ impl ControlService {
                 Ok((task, has_service))
             };
             let (task, has_service) = control.transact(remove).await?;
+
             if has_service {
                 let service = task.service_id.as_str();
                 tracing::warn!(
@@ -116,6 +120,7 @@ impl Scan for ListTasksRequest {
         let service_ids = Values::new(&filters.service_ids)?;
         let runtimes = Values::new(&filters.runtimes)?;
         let node_ids = Values::new(&filters.node_ids)?;
+
         let by_service = service_ids.selector(By::ServiceId);
         let by_node = node_ids.selector(By::NodeId);
         let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
@@ -198,16 +203,19 @@ impl<'a> DesiredStates<'a> {
     }
 }
 
-/// Returns true if the task's wait is worth computing, which may read all services.
+/// Returns true if the task may be waiting for a reason that its status does not show. Finding that
+/// reason is expensive, since it may read all services.
 fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool> {
     if is_runnable(task) && is_unplaceable(task) {
         return Ok(time_in_state(task, now) >= PENDING_MAX
             && tx.task_totals().total() <= SURVEYED_TASKS_MAX);
     }
+
     let may_be_held = may_have_dependencies(task) || TaskFacts::is_deferred(task);
     if task.desired_state == READY && !is_terminal(task) && may_be_held {
         return Ok(true);
     }
+
     let is_down = tx.down_node_ids()?.binary_search(&task.node_id).is_ok();
     Ok(is_slow(task, is_down, now) && (is_down || task.status().err.is_empty()))
 }
@@ -281,10 +289,12 @@ fn is_up_to_date(
     let Some(service) = &services[&task.service_id] else {
         return Ok(false);
     };
+
     let node = match task.node_id.as_str() {
         "" => None,
         id => tx.get::<Node>(id)?,
     };
-    // While a spec is held, a client that counts these tasks must go on waiting.
+    // While the service waits for its release command, no task counts as up to date, so that a
+    // client which counts these tasks goes on waiting.
     Ok(Workload::of(service).hold.is_none() && !is_outdated(service, task, node.as_deref()))
 }

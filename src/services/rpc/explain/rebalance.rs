@@ -74,8 +74,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Applies rule 5. `not_running` counts the tasks that should run but do not, including
-    /// successors.
+    /// Limits a service's moves by its update parallelism (rule 5). `not_running` counts the tasks
+    /// that should run but do not, including successors.
     fn new(service: &Service, not_running: u64, moves_in_progress: u64) -> Candidate {
         let config = service.spec().update.unwrap_or_default();
         let moves_allowed = match config.parallelism {
@@ -132,6 +132,7 @@ pub(super) fn plan(
         let Some(service) = candidates.get_mut(&task.service_id) else {
             continue;
         };
+
         if let Some(note) = service.blocked_note.take() {
             // This note goes first, so that it survives the truncation below.
             response.notes.insert(0, note);
@@ -139,6 +140,7 @@ pub(super) fn plan(
             service.moves_allowed -= 1;
             to_start.push(task.id.clone());
         }
+
         response.delay_milliseconds = response.delay_milliseconds.max(service.delay_milliseconds);
         response.moves.push(PlannedMove {
             task_id: task.id.clone(),
@@ -147,6 +149,7 @@ pub(super) fn plan(
             to_node: node_name(context.view, &planned.to)?,
         });
     }
+
     let parallelism = u64::from(request.parallelism_max.max(1));
     to_start.truncate(parallelism.saturating_sub(response.in_progress) as usize);
     response.notes.truncate(NOTES_PER_PLAN_MAX);
@@ -206,7 +209,8 @@ fn scan_tasks(
 ) -> ControlResult<(Candidate, Option<MovableTasks>)> {
     let by = By::ServiceId(service.id.clone());
     let mut tasks_by_node: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
-    let (mut running, mut not_running_ids) = (0u64, Vec::new());
+    let mut running = 0u64;
+    let mut not_running_ids = Vec::new();
     context.view.each::<Task>(by, |task| {
         if task.desired_state == RUNNING && task.status().state == RUNNING {
             running += 1;
@@ -218,6 +222,7 @@ fn scan_tasks(
             not_running_ids.push(task.id.clone());
         }
     })?;
+
     // Each running task beyond the replica count is a successor that runs beside its predecessor.
     // Successors that are still starting are added below.
     let mut moves_in_progress = running.saturating_sub(task::replicas(service));
@@ -225,6 +230,7 @@ fn scan_tasks(
         let task = context.view.get::<Task>(id)?;
         moves_in_progress += u64::from(task.is_some_and(|task| Succession::of(&task).is_some()));
     }
+
     let example = match tasks_by_node.values().flatten().next() {
         Some(id) => context.view.get::<Task>(id)?,
         None => None,

@@ -48,6 +48,7 @@ impl ControlService {
         let id = ids::new_id();
         affinity::check(&id, &spec, None)?;
         variables::check_new_places(&spec, None)?;
+
         let control = self.clone();
         let write = async move {
             let endpoint = spec.endpoint.as_ref();
@@ -61,6 +62,7 @@ impl ControlService {
             control.transact(store).await
         };
         let service = self.write(write).await?;
+
         let message = |service| CreateServiceResponse { service };
         Ok(warnings::respond(self, service, None, Rollback::None, message).await)
     }
@@ -72,6 +74,7 @@ impl ControlService {
         let as_docker = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         let id = required(&request.service_id)?;
+
         self.read(|tx| {
             let mut service = fetch::<Service>(tx, id)?;
             if as_docker {
@@ -114,6 +117,7 @@ pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<(
         }
         return Ok(());
     }
+
     if let Some(job) = release::job_of(&*tx, service)? {
         tx.delete::<Service>(&job.id)?;
     }
@@ -135,6 +139,7 @@ impl Scan for ListServicesRequest {
         let runtimes = Values::new(&filters.runtimes)?;
         let by_runtime = runtimes.selector(By::Runtime);
         let by = first_or_all(names.selectors().into_iter().chain([by_runtime]));
+
         tx.try_each(by, |service: Arc<Service>| {
             let Annotations { name, labels, .. } = service.spec().annotations();
             let runtime = || runtime_name(service.spec().task());
@@ -155,12 +160,13 @@ impl Scan for ListServicesRequest {
     }
 }
 
-/// Returns true if a list should have an owned job. `docker service ps` looks for it by its full
-/// name, whereas `docker stack deploy --prune` would remove it.
+/// Returns true if the filters ask for the job of a release command explicitly, as `docker service
+/// ps` does by its full name. Other lists omit the job, or `docker stack deploy --prune` would
+/// remove it.
 fn asks_for_owned(filters: &list_services_request::Filters, job: &Service) -> bool {
     let name = &job.spec().annotations().name;
     let mut names = filters.names.iter().chain(&filters.name_prefixes);
-    names.any(|it| it.eq_ignore_ascii_case(name))
+    names.any(|wanted| wanted.eq_ignore_ascii_case(name))
         || filters.id_prefixes.contains(&job.id)
         || selects_owned(&filters.labels)
 }
@@ -177,7 +183,9 @@ pub(super) async fn claim_ports(
         ports.apply_events();
         return ports.claim(service_id, &[]);
     };
-    let (service_id, endpoint) = (service_id.to_owned(), endpoint.clone());
+
+    let service_id = service_id.to_owned();
+    let endpoint = endpoint.clone();
     blocking(move || ports.claim(&service_id, &endpoint.ports)).await
 }
 
@@ -188,7 +196,8 @@ pub(super) fn create(
     spec: ServiceSpec,
     ports: &PortClaim,
 ) -> ControlResult<Arc<Service>> {
-    // A version that a client has read of an earlier service with this name must not pass.
+    // Begin at the current version, so that an update is rejected as stale if its client has read
+    // an earlier service of the same name.
     let index = tx.stamp().version.saturating_sub(1);
     let mut service = Service {
         id,
@@ -196,6 +205,7 @@ pub(super) fn create(
         spec: Some(spec),
         ..Default::default()
     };
+
     if task::schedule(&service).is_some() {
         set_run(&mut service, 0, None);
         set_idle(&mut service, time::now());
@@ -204,6 +214,7 @@ pub(super) fn create(
     }
     let first_hold = hold::for_spec(tx, None, service.spec());
     set_hold(&mut service, first_hold, time::now());
+
     check_volumes(tx, &service)?;
     let spec = service.spec();
     limits::check(tx, spec, None)?;
@@ -212,6 +223,7 @@ pub(super) fn create(
     ports.check(tx)?;
     check_ingress_available(tx, spec)?;
     check_secrets_and_configs(tx, spec)?;
+
     let name = spec.annotations().name.clone();
     pin::record(tx, &service, None)?;
     restore::data::apply_pin(tx, &service)?;
@@ -253,14 +265,16 @@ fn check_added_networks(tx: &Tx, spec: &ServiceSpec, old: &ServiceSpec) -> Contr
 
 /// Returns the ID of a network that `spec` adds to `old` and that does not exist.
 ///
-/// Docker and earlier releases store services whose network is missing. They can still be scaled and
-/// stopped, because the networks of `old` are not checked.
+/// Docker and earlier versions store services whose network is missing. They can still be scaled
+/// and stopped, because the networks of `old` are not checked.
 fn missing_added_network(
     tx: &Tx,
     spec: &ServiceSpec,
     old: &ServiceSpec,
 ) -> ControlResult<Option<String>> {
-    let old_ids: HashSet<&String> = attachments(old).map(|it| &it.target).collect();
+    let old_ids: HashSet<&String> = attachments(old)
+        .map(|attachment| &attachment.target)
+        .collect();
     for attachment in attachments(spec) {
         let id = &attachment.target;
         if !old_ids.contains(id) && tx.get::<Network>(id)?.is_none() {
@@ -293,6 +307,7 @@ pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlR
         }
     }
     reject_missing("secret", &missing)?;
+
     for reference in &container.configs {
         let config = tx.get::<Config>(&reference.config_id)?;
         if config.is_none_or(|config| base_name(&*config) != reference.config_name) {

@@ -63,6 +63,7 @@ impl ControlService {
             spec,
             rollback: rollback == Rollback::Previous,
         };
+
         let control = self.clone();
         let write = async move {
             // A rollback claims the ports of the previous spec. Reading it outside the transaction
@@ -77,13 +78,16 @@ impl ControlService {
                 affinity::check(&change.id, new, stored_spec)?;
                 variables::check_new_places(new, stored_spec)?;
             }
+
             let claim =
                 claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
             control
                 .transact(|tx: &mut Tx| {
-                    let old = tx.get::<Service>(&change.id)?.filter(|_| !change.rollback);
+                    let is_rollback = change.rollback;
+                    let old = tx.get::<Service>(&change.id)?;
                     let service = update(tx, change, &claim)?;
-                    if let Some(old) = old {
+                    // Only a rollback may bring back a removed secret.
+                    if !is_rollback && let Some(old) = old {
                         check_not_revoked(tx, service.spec(), old.spec())?;
                     }
                     Ok(service)
@@ -92,11 +96,13 @@ impl ControlService {
                 .map(|service| (service, stored))
         };
         let (service, old) = self.write(write).await?;
+
         let message = |service| UpdateServiceResponse { service };
         Ok(warnings::respond(self, service, old, rollback, message).await)
     }
 }
 
+/// Applies an update or a rollback to the stored service, and returns the result.
 pub(crate) fn update(
     tx: &mut Tx,
     mut change: ServiceUpdate,
@@ -105,11 +111,14 @@ pub(crate) fn update(
     check_networks(tx, &change.spec)?;
     let mut service = fetch::<Service>(tx, &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
+
+    // A rollback with nothing to undo becomes an update that only renews the registry credentials.
     if change.rollback && has_nothing_to_undo(tx, &service)? {
         let sent = mem::replace(&mut change.spec, old.clone());
         adopt_credential(&mut change.spec, &sent);
         change.rollback = false;
     }
+
     let new = if change.rollback {
         service.previous_spec()
     } else {
@@ -121,6 +130,7 @@ pub(crate) fn update(
     check_network_migration(&old, &change.spec)?;
     check_secrets_and_configs(tx, &change.spec)?;
     check_immutable_fields(&old, &change.spec)?;
+
     let version = expected_version(&service, change.version);
     let before = tx.get::<Service>(&service.id)?.unwrap_or_default();
     let keeps_run = !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Stop;
@@ -129,6 +139,7 @@ pub(crate) fn update(
         roll_back(&mut service)?;
         rollout::hold::follow_rollback(tx, &before, &mut service, time::now())?;
         adopt_credential(service.spec.get_or_insert_default(), &change.spec);
+
         // Objects that the previous spec references may have been removed.
         check_secrets_and_configs(tx, service.spec())?;
         check_networks(tx, service.spec())?;
@@ -141,28 +152,15 @@ pub(crate) fn update(
         check_added_networks(tx, &change.spec, &old)?;
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
     }
+
     if task::schedule(&service).is_none() && task::schedule(&before).is_none() {
-        let Workload { goal, is_timed, .. } = Workload::of(&service);
-        // Every other update reruns an ordinary job.
-        if !keeps_run {
-            start_run(&mut service, time::now());
-        } else if is_timed && (Workload::of(&before).goal, goal) == (Goal::Stopped, Goal::Run) {
-            // The run continues, and the time for which it was stopped must not use up its
-            // deadline.
-            status::set_last_run(&mut service, time::now());
-        }
+        rerun_unscheduled_job(&mut service, &before, keeps_run);
     } else {
-        status::restore(&mut service, &before);
-        let Workload { goal, phase, .. } = Workload::of(&service);
-        if !change.rollback && service.spec().task().force_update > old.task().force_update {
-            force_run(tx, &mut service)?;
-            schedule::resume(tx, &service.id, time::now())?;
-        } else if phase != Phase::Running || goal == Goal::Stopped {
-            // A client that waits for this update must not see the failure of an earlier run.
-            set_idle(&mut service, time::now());
-        }
+        update_scheduled_job(tx, &mut service, &before, change.rollback)?;
     }
-    // Scaling and rollbacks that run no command stay possible.
+
+    // Check that the release command can share the volumes, except for scaling and rollbacks that
+    // run no command: those must stay possible.
     let is_release =
         || !change.rollback && ChangeKind::of(&old, service.spec()) == ChangeKind::Release;
     let hold = Workload::of(&service).hold;
@@ -171,6 +169,7 @@ pub(crate) fn update(
     }
     limits::check(tx, service.spec(), Some(&old))?;
     check_ingress_available(tx, service.spec())?;
+
     pin::record(tx, &service, Some(&old))?;
     if change.rollback {
         pin::check_return(tx, &service)?;
@@ -178,15 +177,52 @@ pub(crate) fn update(
     restore::data::apply_pin(tx, &service)?;
     restore::data::bar_specs_if_awaiting(tx, &service)?;
     record_credential(tx, &service, Some(&before))?;
+
     set_version(&mut service, version);
     Ok(tx.update(service)?)
+}
+
+/// Starts a new run of a job after an update, unless the update only stops or starts the job
+/// (`keeps_run`). Does nothing for a service that is not a job.
+fn rerun_unscheduled_job(service: &mut Service, before: &Service, keeps_run: bool) {
+    if !keeps_run {
+        start_run(service, time::now());
+        return;
+    }
+
+    // The run continues, and the time for which it was stopped must not use up its deadline.
+    let Workload { goal, is_timed, .. } = Workload::of(service);
+    if is_timed && Workload::of(before).goal == Goal::Stopped && goal == Goal::Run {
+        status::set_last_run(service, time::now());
+    }
+}
+
+/// Sets the status of a job that has or had a schedule. An update runs such a job only with
+/// `--force`.
+fn update_scheduled_job(
+    tx: &mut Tx,
+    job: &mut Service,
+    before: &Service,
+    is_rollback: bool,
+) -> ControlResult<()> {
+    status::restore(job, before);
+
+    let Workload { goal, phase, .. } = Workload::of(job);
+    if !is_rollback && job.spec().task().force_update > before.spec().task().force_update {
+        force_run(tx, job)?;
+        schedule::resume(tx, &job.id, time::now())?;
+    } else if phase != Phase::Running || goal == Goal::Stopped {
+        // A client that waits for this update must not see the failure of an earlier run.
+        set_idle(job, time::now());
+    }
+    Ok(())
 }
 
 /// Returns true if a rollback only repeats the service's last update, which changed nothing.
 ///
 /// Docker has no `stack rollback`, so scripts roll back every service of a stack. If the last deploy
-/// has left the database as it was, that must not take it back to the release that it had months ago.
-/// A deploy that has retried a failed update can still be rolled back.
+/// has left the database as it was, that must not take it back to the revision that it had months
+/// ago. A deploy that has retried a failed update can still be rolled back.
 fn has_nothing_to_undo(tx: &Tx, service: &Service) -> ControlResult<bool> {
     if !rollout::stored::is_repeated(tx, service)? || Workload::of(service).hold.is_some() {
         return Ok(false);
@@ -200,6 +236,7 @@ fn has_nothing_to_undo(tx: &Tx, service: &Service) -> ControlResult<bool> {
     {
         return Ok(false);
     }
+
     // With the failure action `continue`, an update completes even if it has replaced no task.
     let has_failed = rollout::stored::proof(tx, service)?.is_lacking()
         && EarlierReplicas::read(tx, service)?.is_some();
@@ -254,6 +291,7 @@ fn force_run(tx: &Tx, job: &mut Service) -> ControlResult<()> {
             warnings::start_remedy(job)
         )));
     }
+
     match run_status(tx, job)? {
         RunStatus::Idle | RunStatus::Ended { .. } => start_run(job, time::now()),
         RunStatus::Unplaced if Workload::of(job).goal.has_tasks() => {}

@@ -55,7 +55,8 @@ pub(super) async fn respond<T>(
 ) -> Response<T> {
     let store = &control.store;
     let container = service.spec().task().container();
-    let mut texts = Vec::from_iter(old.as_deref().and_then(|old| describe_stop(old, &service)));
+    let mut texts: Vec<String> = Vec::new();
+    texts.extend(old.as_deref().and_then(|old| describe_stop(old, &service)));
     if let Some(old) = &old
         && rollback == Rollback::Previous
     {
@@ -69,6 +70,7 @@ pub(super) async fn respond<T>(
     if store.view(restore::is_paused) {
         texts.push(restore::PAUSED.to_owned());
     }
+
     // These come last, because the number of warnings is limited and the others concern data.
     let constraints = service
         .spec()
@@ -77,15 +79,20 @@ pub(super) async fn respond<T>(
         .constraints
         .iter()
         .take(CONSTRAINTS_MAX);
-    let mut advice = Vec::from_iter(constraints.filter_map(|text| unknown_key_warning(text)));
+    let mut advice: Vec<String> = constraints
+        .filter_map(|text| unknown_key_warning(text))
+        .collect();
     advice.extend(describe_short_monitor(old.as_deref(), &service));
+
+    // The remaining warnings read the store, so skip them if none can apply.
     if !container.mounts.is_empty()
         || budget::limit(&service).is_some()
         || (old.is_some() && !container.secrets.is_empty())
         || stack::has_dependencies(service.spec())
         || variables::has_lookups(service.spec().task())
     {
-        let (store, service) = (store.clone(), Arc::clone(&service));
+        let store = store.clone();
+        let service = Arc::clone(&service);
         // Doctor also advises on volume affinity, so that is not repeated with every update.
         let advises_on_affinity = control.advises_on_affinity && old.is_none();
         let read = move || {
@@ -99,6 +106,7 @@ pub(super) async fn respond<T>(
             )),
         }
     }
+
     texts.extend(advice);
     let mut response = Response::new(message(Some(Arc::unwrap_or_clone(service))));
     warnings::attach(response.metadata_mut(), &texts);
@@ -145,13 +153,13 @@ fn describe_failed_command(service: &Service) -> Option<String> {
     })
 }
 
-/// Warns if a new hold cannot keep an image back, because the old release has the same tag.
+/// Warns if a new revision with a release command reuses the previous image tag. An old task that
+/// restarts could then pull the new code before the migration has run.
 fn describe_reused_tag(old: &Service, new: &Service) -> Option<String> {
-    let (name, image) = (
-        &new.spec().annotations().name,
-        &new.spec().task().container().image,
-    );
-    let (hold, old_hold) = (Workload::of(new).hold?, Workload::of(old).hold);
+    let name = &new.spec().annotations().name;
+    let image = &new.spec().task().container().image;
+    let hold = Workload::of(new).hold?;
+    let old_hold = Workload::of(old).hold;
     let is_reused = new.previous_spec().task().container().image == *image;
     (old_hold != Some(hold) && is_reused && !image.contains("sha256:")).then(|| {
         format!(
@@ -175,6 +183,7 @@ fn describe_short_monitor(old: Option<&Service>, new: &Service) -> Option<String
             return None;
         }
     }
+
     let (monitor, detection) = gap;
     Some(format!(
         "an update of service {} monitors a new task for {}, but its health check needs {} to \
@@ -200,6 +209,7 @@ fn monitor_gap(service: &Service) -> Option<(Duration, Duration)> {
     {
         return None;
     }
+
     let interval = match time::to_std_or_zero(check.interval.as_ref()) {
         Duration::ZERO => HEALTH_INTERVAL,
         interval => interval,
@@ -239,6 +249,7 @@ fn collect(
             Remedy::Task(TaskRemedy::MergeMembers)
         ));
     }
+
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
@@ -246,12 +257,18 @@ fn collect(
     texts.extend(mistaken_local_mounts(view, service.spec())?);
     texts.extend(cluster_mounts(view, service, old)?);
     texts.extend(rivals(view, service)?);
+
+    // The remaining warnings concern local volumes that tie the service to a node.
     let policy = stored::policy(view, service)?;
-    let has_affinity = policy.affinity() != Affinity::None && policy.scale != Scale::Global;
-    let Some(replica) = Replica::of_service(service, 1).filter(|_| has_affinity) else {
+    if policy.affinity() == Affinity::None || policy.scale == Scale::Global {
+        return Ok(texts);
+    }
+    let Some(replica) = Replica::of_service(service, 1) else {
         return Ok(texts);
     };
-    let (name, volumes) = (&replica.service, replica.writable.join(", "));
+
+    let name = &replica.service;
+    let volumes = replica.writable.join(", ");
     if replica.is_stateful(&policy) {
         if let Some(overlap) = Overlap::of(service.spec()) {
             texts.push(format!(
@@ -264,6 +281,7 @@ fn collect(
             texts.push(describe_default(name, &volumes, &policy));
         }
     }
+
     let may_miss_data = match old.map(ServiceSpec::task) {
         Some(old) => {
             old.placement().constraints != replica.constraints
@@ -304,9 +322,11 @@ fn cluster_mounts(
     let before = old
         .map(|old| claims::claims(old.task()))
         .unwrap_or_default();
+
     let mut texts = Vec::new();
     for claim in claims::claims(spec.task()).iter().take(CLAIMS_MAX) {
-        let (source, volumes) = (&claim.source, claims::candidates(view, claim)?);
+        let source = &claim.source;
+        let volumes = claims::candidates(view, claim)?;
         if volumes.is_empty() {
             let fix = cluster_volumes::create(claim);
             texts.push(format!(
@@ -319,6 +339,7 @@ fn cluster_mounts(
                  ignore readonly on such a mount, so only the driver can enforce it"
             ));
         }
+
         let is_exclusive = |volume: &Arc<Volume>| claims::is_exclusive(volume, claim.is_writer);
         if let Some(overlap) = Overlap::of(spec)
             && volumes.iter().any(is_exclusive)
@@ -330,7 +351,9 @@ fn cluster_mounts(
                 Remedy::StopFirst { service }
             ));
         }
-        let is_shared = |it: &Arc<Volume>| it.spec().access_mode().sharing() == Sharing::All;
+
+        let is_shared =
+            |volume: &Arc<Volume>| volume.spec().access_mode().sharing() == Sharing::All;
         let is_sole_writer = claim.is_writer && task::replicas(service) == 1;
         if let Some(overlap) = Overlap::of(spec)
             && is_sole_writer
@@ -351,9 +374,10 @@ fn cluster_mounts(
 fn mistaken_local_mounts(view: &ReadTx, spec: &ServiceSpec) -> Result<Vec<String>, StoreError> {
     let name = &spec.annotations().name;
     let mounts = spec.task().container().mounts.iter();
-    let named = mounts.filter(|it| it.r#type() == mount::Type::Volume && !it.source.is_empty());
+    let named =
+        mounts.filter(|mount| mount.r#type() == mount::Type::Volume && !mount.source.is_empty());
     let mut texts = Vec::new();
-    for source in named.map(|it| &it.source).take(CLAIMS_MAX) {
+    for source in named.map(|mount| &mount.source).take(CLAIMS_MAX) {
         if view.count::<Volume>(By::Name(source.clone()))? > 0 {
             texts.push(format!(
                 "service {name} mounts a local volume {source}, which starts empty; for the \
@@ -379,6 +403,7 @@ fn rivals(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
     if exclusive.is_empty() {
         return Ok(Vec::new());
     }
+
     let services = view.find::<Service>(By::All)?;
     let name = &service.spec().annotations().name;
     let mut texts = Vec::new();
@@ -420,7 +445,7 @@ fn describe_default(name: &str, volumes: &str, policy: &Policy) -> String {
 }
 
 fn has_several_nodes(view: &ReadTx) -> Result<bool, StoreError> {
-    // A pair is two objects.
+    // One host can have two node objects: its `swarmd` and its Engine.
     if view.count::<Node>(By::All)? > 2 {
         return Ok(true);
     }
@@ -438,25 +463,27 @@ fn missed_data(
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<String>, StoreError> {
-    let mut slots = Vec::from_iter(
-        stored::slots_with_data(view, service)?
-            .into_keys()
-            .take(SLOTS_MAX),
-    );
+    let mut slots: Vec<u64> = stored::slots_with_data(view, service)?
+        .into_keys()
+        .take(SLOTS_MAX)
+        .collect();
     if slots.is_empty() {
         slots.push(1);
     }
-    let replicas = Vec::from_iter(
-        slots
-            .into_iter()
-            .filter_map(|slot| Replica::of_service(service, slot)),
-    );
+    let replicas: Vec<Replica> = slots
+        .into_iter()
+        .filter_map(|slot| Replica::of_service(service, slot))
+        .collect();
     let homes = Homes::read_for(view, service, &replicas)?;
+
     let name = &service.spec().annotations().name;
-    let (mut texts, mut left) = (Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut left = Vec::new();
     for replica in &replicas {
         let leaves = homes.left_by_pin(replica, service.version());
         left.extend(leaves.iter().cloned());
+
+        // Find the nodes on which the replica may run, or warn that it has none.
         let decision = homes.decide_for(replica);
         let node_ids: Vec<&String> = match &decision {
             Decision::Require(home) if homes.excludes(replica, &home.node_id) => {
@@ -478,12 +505,15 @@ fn missed_data(
                 all.filter(|id| !homes.excludes(replica, id)).collect()
             }
         };
+
         if old.is_some_and(|old| pin::changes_constraints(old, service.spec())) {
             // After a restore, the operator needs to see which copy the cluster now believes in.
             let text = restore::is_paused(view).then(|| decision.to_string());
             let text = text.or_else(|| diagnosis::describe_lasting_move(&homes, service, replica));
             texts.extend(text.map(|text| format!("service {name} {text}")));
         }
+
+        // Compare those nodes with the nodes on which other services keep the same volumes.
         let before = old.and_then(|old| Replica::of_spec(&service.id, old, replica.slot));
         let foreign = homes.foreign_homes(replica);
         texts.extend(describe_left_writer(view, name, &leaves, &foreign)?);
@@ -496,14 +526,17 @@ fn missed_data(
                 texts.extend(describe_miss(name, volume, &node_ids, &foreign));
             }
         }
+
         if old.is_none() && task::replicas(service) > 0 {
             let mut shared = foreign.iter().filter(|home| node_ids == [&home.node_id]);
-            if let Some(home) = shared.find(|home| home.volumes.iter().any(|it| replica.writes(it)))
+            if let Some(home) =
+                shared.find(|home| home.volumes.iter().any(|volume| replica.writes(volume)))
             {
                 texts.extend(describe_twin(view, service, home)?);
             }
         }
     }
+
     if !left.is_empty() {
         let left = list(&by_node(left));
         texts.insert(0, format!("service {name} is now pinned, and leaves the data of {left} behind; no data is copied"));
@@ -511,7 +544,8 @@ fn missed_data(
     Ok(texts)
 }
 
-/// Warns unless each of the nodes on which a service may run is another's home for `volume`.
+/// Warns if another service has the data of `volume`, and this service may run on a node without
+/// it.
 fn describe_miss(
     name: &str,
     volume: &str,
@@ -519,10 +553,11 @@ fn describe_miss(
     foreign: &[Home],
 ) -> Option<String> {
     let mut holders = foreign.iter().filter(|home| home.volumes == [volume]);
-    let with_data = BTreeSet::from_iter(holders.clone().map(|home| &home.node_id));
+    let with_data: BTreeSet<&String> = holders.clone().map(|home| &home.node_id).collect();
     let hits = node_ids.iter().filter(|id| with_data.contains(**id));
     let home = holders.next()?;
     let other = &home.service;
+
     match hits.count() {
         0 => Some(format!(
             "service {name} runs on another node than service {other}, and will not see the data \
@@ -537,7 +572,7 @@ fn describe_miss(
     }
 }
 
-/// Warns if another service goes on writing to one of the homes that a pinned one `leaves`.
+/// Warns if another service goes on using the data that this service `leaves` for its pinned node.
 fn describe_left_writer(
     view: &ReadTx,
     name: &str,
@@ -557,17 +592,19 @@ fn describe_left_writer(
     Ok(None)
 }
 
-/// Warns if the service that has `home` still runs there with the image of a new one, as after a
-/// change of name in a stack file.
+/// Warns if the `new` service would write to the volume of an existing service with the same image,
+/// as after a database was renamed in a stack file.
 fn describe_twin(view: &ReadTx, new: &Service, home: &Home) -> Result<Option<String>, StoreError> {
     let image_name = |service: &Service| {
         let name = service.spec().task().container().image.rsplit('/').next()?;
         name.split([':', '@']).next().map(str::to_owned)
     };
     let other = view.find::<Service>(By::Name(home.service.clone()))?.pop();
-    let is_twin =
-        other.is_some_and(|it| task::replicas(&it) > 0 && image_name(&it) == image_name(new));
-    let (name, other) = (&new.spec().annotations().name, &home.service);
+    let is_twin = other
+        .is_some_and(|other| task::replicas(&other) > 0 && image_name(&other) == image_name(new));
+
+    let name = &new.spec().annotations().name;
+    let other = &home.service;
     Ok(is_twin.then(|| {
         format!(
             "service {name} writes to {home} while service {other} does, which corrupts a \
@@ -582,8 +619,13 @@ fn replaced_secrets(
     spec: &ServiceSpec,
     old: &ServiceSpec,
 ) -> Result<Option<String>, StoreError> {
-    let references = spec.task().container().secrets.iter();
-    let ids = BTreeMap::from_iter(references.map(|it| (&it.secret_name, &it.secret_id)));
+    let ids: BTreeMap<&String, &String> = spec
+        .task()
+        .container()
+        .secrets
+        .iter()
+        .map(|reference| (&reference.secret_name, &reference.secret_id))
+        .collect();
     let mut names = BTreeSet::new();
     for before in &old.task().container().secrets {
         if ids
@@ -595,10 +637,12 @@ fn replaced_secrets(
             names.insert(before.secret_name.as_str());
         }
     }
+
     if names.is_empty() {
         return Ok(None);
     }
-    let (service, names) = (&spec.annotations().name, Vec::from_iter(names).join(", "));
+    let service = &spec.annotations().name;
+    let names = names.into_iter().collect::<Vec<_>>().join(", ");
     Ok(Some(format!(
         "service {service} gets a new value of secret {names}; to undo that: docker service rollback {service}"
     )))

@@ -1,8 +1,8 @@
 //! The labels and templates that every manager must understand.
 //!
 //! Any manager can become the leader. A Docker Engine would then start a stopped service, or roll
-//! out a release whose migration has not run. Release 0.4 would ignore a disruption budget, and
-//! release 0.5 would refuse every update of a service with the label `swarmmanager.pull-first`.
+//! out a revision whose migration has not run. Version 0.4 would ignore a disruption budget, and
+//! version 0.5 would refuse every update of a service with the label `swarmmanager.pull-first`.
 //! None of them could start a task that has a secret or a node label in a variable, and 0.6 could
 //! not start one whose secret has `trim`.
 
@@ -41,7 +41,10 @@ pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> Cont
         }
     }
 
-    let added = Vec::from_iter(changes.iter().filter_map(|change| added_label(change)));
+    let added: Vec<&'static str> = changes
+        .iter()
+        .filter_map(|change| added_label(change))
+        .collect();
     let Some(&label) = LABELS.iter().find(|label| added.contains(label)) else {
         return Ok(());
     };
@@ -57,10 +60,13 @@ pub(crate) fn check(tx: &Tx, changes: &[Arc<Change>], group: &dyn Group) -> Cont
 fn check_level(tx: &Tx, group: &dyn Group, level_min: u32, operation: &str) -> ControlResult<()> {
     for member in group.members().unwrap_or_default() {
         let node = tx.get::<Node>(&member.node_id)?.unwrap_or_default();
-        let level = member.capabilities.as_ref().map(|it| it.feature_level);
+        let level = member
+            .capabilities
+            .as_ref()
+            .map(|capabilities| capabilities.feature_level);
         let obstacle = if member.engine || is_docker_engine(&node) {
             "is a Docker Engine; finish the migration first"
-        } else if level.is_some_and(|it| it < level_min) {
+        } else if level.is_some_and(|level| level < level_min) {
             "runs an older release; upgrade all managers first"
         } else {
             continue;
@@ -82,9 +88,11 @@ fn added_variable(change: &Change, syntax: Syntax) -> Option<&str> {
 }
 
 fn added_label(change: &Change) -> Option<&'static str> {
-    let new = change
-        .get::<Service>()
-        .filter(|_| change.action != Action::Remove)?;
+    if change.action == Action::Remove {
+        return None;
+    }
+
+    let new = change.get::<Service>()?;
     let has = |service: &Service, label: &str| {
         if label == STOPPED_LABEL {
             return Workload::of(service).goal == Goal::Stopped;

@@ -9,8 +9,9 @@ use crate::services::model::variables::{self, FillError};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Tx};
 
-/// Applies [`check_places`], unless the `stored` spec fails it too. Docker and earlier releases took
-/// such text literally, and it must stay possible to scale, redeploy and roll back their services.
+/// Applies [`check_places`], unless the `stored` spec fails it too. Docker and earlier versions
+/// took such text literally, and it must stay possible to scale, redeploy and roll back their
+/// services.
 pub(crate) fn check_new_places(
     spec: &ServiceSpec,
     stored: Option<&ServiceSpec>,
@@ -36,12 +37,14 @@ fn check_places(spec: &ServiceSpec) -> ControlResult<()> {
         other => other == Reference::NodeLookup,
     };
     let has_lookup = |text: &str| plain::references(text).flatten().any(is_lookup);
+
     for entry in &container.env {
         let name = entry.split('=').next().unwrap_or_default();
         if has_lookup(name) {
             return Err(misplaced(&format_args!("the name of variable {name:.100}")));
         }
     }
+
     for (field, texts) in [
         ("the command", container.command.as_slice()),
         ("the arguments", container.args.as_slice()),
@@ -54,6 +57,7 @@ fn check_places(spec: &ServiceSpec) -> ControlResult<()> {
             return Err(misplaced(&field));
         }
     }
+
     for (kind, entries) in [
         ("label", &spec.annotations().labels),
         ("container label", &container.labels),
@@ -88,6 +92,7 @@ pub(crate) fn check_rotation(tx: &Tx, old: &[Arc<Secret>], new: &Secret) -> Cont
         if !variables::has_lookups(service.spec().task()) {
             continue;
         }
+
         let mut spec = service.spec().clone();
         if let Some(Runtime::Container(container)) = &mut spec.task.get_or_insert_default().runtime
         {
@@ -97,6 +102,7 @@ pub(crate) fn check_rotation(tx: &Tx, old: &[Arc<Secret>], new: &Secret) -> Cont
                 }
             }
         }
+
         if let Err(error) = variables::check(tx, &spec) {
             let user = &spec.annotations().name;
             let operation = format!("cannot change secret {name}, which service {user} uses");
