@@ -7,7 +7,6 @@ pub mod budget;
 pub(crate) mod cluster;
 pub mod cron;
 pub mod csi;
-pub(crate) mod diagnosis;
 pub(crate) mod downgrade;
 pub(crate) mod drain;
 pub(crate) mod engine_key;

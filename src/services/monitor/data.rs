@@ -1,7 +1,7 @@
 //! The tasks that run on another node than their volumes, and the settings that put data at risk.
 
 use crate::api::types::{Cluster, Service};
-use crate::services::model::diagnosis::Diagnosis;
+use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::{Homes, LeftData};
 use crate::services::model::volumes::spec::{self, Affinity, Overlap, Replica};
 

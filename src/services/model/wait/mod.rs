@@ -19,7 +19,6 @@ use std::time::Duration;
 use strum_macros::{IntoStaticStr, VariantArray};
 
 use super::budget::Shortage;
-use super::diagnosis::Outage;
 use super::facts::{Lack, start_delay};
 use super::filters::survey::Survey;
 use super::filters::{Filter, text};
@@ -27,6 +26,7 @@ use super::progress::RESPONSE_MAX;
 use super::remedy::Remedy;
 use super::rollout::dependencies::{Awaited, State};
 use super::volumes::decision::{Decision, Home};
+use super::volumes::diagnosis::Outage;
 use crate::api::admin::AwaitedVolume;
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, is_ready};

@@ -1,12 +1,12 @@
 //! Diagnoses and remedies for tasks that are separated from the data of their local volumes.
 
-use super::remedy::{NodeRef, Remedy};
-use super::volumes::decision::{Decision, Home};
-use super::volumes::homes::{Homes, LeftData, MissedData};
-use super::volumes::spec::{Affinity, Replica, names_node};
+use super::decision::{Decision, Home};
+use super::homes::{Homes, LeftData, MissedData};
+use super::spec::{Affinity, Replica, names_node};
 use crate::api::constraint::Constraint;
 use crate::api::task;
 use crate::api::types::Service;
+use crate::services::model::remedy::{NodeRef, Remedy};
 
 /// A problem of one task.
 #[derive(Debug, Clone)]
@@ -87,7 +87,7 @@ pub(crate) struct Outage {
 }
 
 impl Outage {
-    pub(super) fn of(homes: &Homes, home: &Home) -> Option<Outage> {
+    pub(crate) fn of(homes: &Homes, home: &Home) -> Option<Outage> {
         let node = node_of(home);
         let Some(stored) = homes.nodes().get(&home.node_id) else {
             return Some(Outage::of_lost(
@@ -145,7 +145,7 @@ impl Outage {
 
 /// Returns true if a home is drained but not down. Activating the node brings the data back, so no
 /// remedy may suggest giving that data up.
-pub(super) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
+pub(crate) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     let node = homes.nodes().get(&home.node_id);
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
@@ -153,7 +153,7 @@ pub(super) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
 /// Returns the remedies that start a task without its data. The affinity `prefer` is suggested only
 /// for a single replica without an affinity label or a node constraint. With several replicas, it
 /// would let each of them start on an empty volume in turn.
-pub(super) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
+pub(crate) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
     let spec = service.spec();
     let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
     let is_single = task::is_replicated(service) && task::replicas(service) == 1;
@@ -165,7 +165,7 @@ pub(super) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Reme
 
 /// Returns the remedies for a task whose data is on several nodes. A job owns none of that data, so
 /// the remedy is only to pin the job to one of the nodes.
-pub(super) fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home]) -> Vec<Remedy> {
+pub(crate) fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home]) -> Vec<Remedy> {
     let [first, second, ..] = several else {
         return Vec::new();
     };
@@ -175,7 +175,7 @@ pub(super) fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home
     vec![copy(second, node_of(first)), release(second)]
 }
 
-pub(super) fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<String> {
+pub(crate) fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<String> {
     let Some(node) = homes.nodes().get(&home.node_id) else {
         return Vec::new();
     };
