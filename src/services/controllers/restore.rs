@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::admin::{RestorePhase, StoredRestore};
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
@@ -177,7 +177,7 @@ async fn finish(store: &Store) -> Result<(), StoreError> {
 fn bar_earlier_specs(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     if let Some(service) = tx.get::<Service>(service_id)?
         && service.previous_spec.is_some()
-        && stored::proof(&*tx, &service)? != Proof::Good
+        && stored::revision_state(&*tx, &service)? != RevisionState::Good
     {
         records::bar_earlier_specs(tx, &service)?;
     }

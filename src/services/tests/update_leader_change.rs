@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::api::admin::StoredUpdates;
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::defaults::update_config;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::restart_policy::RestartCondition;
@@ -199,7 +199,7 @@ fn change_leader_with_record(world: &mut World, fault: &str) {
     if fault == "stale" {
         let rollout = stored.rollout.get_or_insert_default();
         rollout.spec_version -= 1;
-        rollout.set_proof(Proof::Good);
+        rollout.set_proof(RevisionState::Good);
     } else {
         // Release 0.3 drops the field when it appends to the update history.
         stored.rollout = None;

@@ -19,11 +19,11 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 
 use super::jobs::run::{RunStatus, run_status};
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::task::{self, COMPLETE, FAILED, READY, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
-use crate::services::model::rollout::evidence::{Evidence, awaits_success_status};
+use crate::services::model::rollout::health::{RevisionHealth, awaits_success_status};
 use crate::services::model::rollout::status::{self, StatusChange, set_failed};
 use crate::services::model::rollout::{is_in_progress, is_paused, stored, write_status};
 use crate::services::model::tasks::failures::has_succeeded;
@@ -145,7 +145,7 @@ enum NextCheck {
 struct StatusWrite(Arc<Service>, Outcome);
 
 enum Outcome {
-    Proof(Proof),
+    RevisionState(RevisionState),
     Recovered,
     Succeeded,
     JobFailed(String),
@@ -211,33 +211,33 @@ fn evaluate(
         });
     }
 
-    let proof = stored::proof(view, service)?;
+    let state = stored::revision_state(view, service)?;
     // During an update, only the updater may mark the revision as good, which it does on
     // completion.
     let goal = if is_in_progress(service) {
-        Proof::Tried
+        RevisionState::Tried
     } else {
-        Proof::Good
+        RevisionState::Good
     };
 
     // Read the tasks only if some outcome is pending.
-    let awaits_proof = proof.is_lacking() && proof < goal;
+    let is_below_goal = state.is_unproven() && state < goal;
     let awaits_success = awaits_success_status(view, service);
-    if !awaits_proof && !awaits_success && !is_paused(service) {
+    if !is_below_goal && !awaits_success && !is_paused(service) {
         return Ok((None, NextCheck::Never));
     }
 
-    let evidence = Evidence::read(view, service, now)?;
-    let outcome = if is_paused(service) && evidence.is_complete {
+    let health = RevisionHealth::read(view, service, now)?;
+    let outcome = if is_paused(service) && health.is_complete {
         Outcome::Recovered
-    } else if awaits_success && evidence.has_succeeded {
+    } else if awaits_success && health.has_succeeded {
         Outcome::Succeeded
-    } else if awaits_proof && evidence.proof > proof {
-        Outcome::Proof(evidence.proof.min(goal))
+    } else if is_below_goal && health.state > state {
+        Outcome::RevisionState(health.state.min(goal))
     } else {
         return Ok((
             None,
-            evidence
+            health
                 .changes_in
                 .map_or(NextCheck::OnEvent, NextCheck::After),
         ));
@@ -268,7 +268,7 @@ fn record(
 
     let mut service = Service::clone(checked);
     match outcome {
-        Outcome::Proof(proof) => return stored::set_proof(tx, checked, *proof),
+        Outcome::RevisionState(state) => return stored::set_revision_state(tx, checked, *state),
         Outcome::Recovered => {
             let change = StatusChange::Complete {
                 failures: 0,

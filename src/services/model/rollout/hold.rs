@@ -7,7 +7,7 @@
 use prost_types::Timestamp;
 
 use super::{records, status, stored};
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::change::{ChangeKind, normalize};
 use crate::api::release::command;
 use crate::api::types::{Service, ServiceSpec};
@@ -75,9 +75,9 @@ pub(crate) fn lift(
     status::clear_hold(&mut released);
     // The command may have changed the data in a way that the last good spec cannot read.
     if lifted > service.previous_spec_version.unwrap_or_default().index
-        && stored::proof(&*tx, &released)? == Proof::Untried
+        && stored::revision_state(&*tx, &released)? == RevisionState::Untried
     {
-        stored::set_proof(tx, service, Proof::Tried)?;
+        stored::set_revision_state(tx, service, RevisionState::Tried)?;
     }
 
     if Workload::of(service).hold != Some(lifted) {

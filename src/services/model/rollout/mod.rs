@@ -2,14 +2,14 @@
 //!
 //! A rollout has a [`Phase`], which `status` advances, and a last good spec, which is the rollback
 //! target. The phase does not tell whether a revision works: a paused update may recover, and a
-//! completed update may never have had a task. So `evidence` judges the revision by its tasks, and
+//! completed update may never have had a task. So `health` judges the revision by its tasks, and
 //! `stored` keeps the result, since old tasks are deleted. From these, `target` decides which
 //! revision a slot should run.
 
 pub mod dependencies;
 pub(crate) mod earlier;
-pub(crate) mod evidence;
 pub(crate) mod fallback;
+pub(crate) mod health;
 pub(crate) mod hold;
 pub(crate) mod outdated;
 pub(crate) mod policy;
@@ -25,7 +25,7 @@ use tracing::{info, warn};
 use super::registries::adopt_credential;
 use super::volumes::tasks::before_new_spec;
 use super::workload::{Goal, Phase, Workload};
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::change::{ChangeKind, normalize};
 use crate::api::naming::node_name;
 use crate::api::types::service_spec::Mode;
@@ -33,7 +33,7 @@ use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::api::{stack, task};
 use crate::storage::{By, Source, StoreError, Tx};
 use earlier::EarlierReplicas;
-use evidence::{Evidence, awaits_success_status};
+use health::{RevisionHealth, awaits_success_status};
 use outdated::{has_new_template, task_of_previous_spec};
 use status::StatusChange;
 
@@ -59,7 +59,7 @@ pub(crate) fn replace_spec(
     let change = ChangeKind::of(service.spec(), &spec);
     let is_repeated = change.keeps_settings();
     let old = Workload::of(service);
-    let mut old_proof = stored::proof(&*tx, service)?;
+    let mut old_state = stored::revision_state(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
     let paused = hold::stays_paused(service, change, new_hold).then(|| service.clone());
 
@@ -69,15 +69,15 @@ pub(crate) fn replace_spec(
             status::resume(service, now);
         }
     } else {
-        if old_proof.is_lacking() {
-            old_proof = judge_outgoing_spec(tx, service, &spec, old_proof, now)?;
+        if old_state.is_unproven() {
+            old_state = judge_outgoing_spec(tx, service, &spec, old_state, now)?;
         }
 
         // Keep monitoring the tasks of an unfinished rollout, even if the new spec replaces none.
-        let is_unfinished = old_proof.is_lacking() || old.phase.is_unfinished_update();
+        let is_unfinished = old_state.is_unproven() || old.phase.is_unfinished_update();
         status::reset(service, is_unfinished, now);
 
-        if !old_proof.is_lacking() || service.previous_spec.is_none() {
+        if !old_state.is_unproven() || service.previous_spec.is_none() {
             hold::keep_for_rollback(tx, service)?;
             service.previous_spec = service.spec.take();
             service.previous_spec_version = service.spec_version;
@@ -98,17 +98,19 @@ pub(crate) fn replace_spec(
     }
 
     // Without a status, the `docker` CLI would wait for tasks that have already succeeded to run.
-    if awaits_success_status(&*tx, service) && Evidence::read(&*tx, service, now)?.has_succeeded {
+    if awaits_success_status(&*tx, service)
+        && RevisionHealth::read(&*tx, service, now)?.has_succeeded
+    {
         status::set_succeeded(service, now);
     }
 
-    let proof = if is_repeated {
-        old_proof
+    let state = if is_repeated {
+        old_state
     } else {
-        judge_incoming_spec(service, change, old.goal, old_proof)
+        judge_incoming_spec(service, change, old.goal, old_state)
     };
     stored::edit(tx, service, |rollout| {
-        rollout.set_proof(proof);
+        rollout.set_proof(state);
         rollout.is_repeated = is_repeated && change != ChangeKind::Stop;
     })
 }
@@ -122,10 +124,10 @@ fn judge_outgoing_spec(
     tx: &Tx,
     service: &Service,
     next: &ServiceSpec,
-    recorded: Proof,
+    recorded: RevisionState,
     now: Timestamp,
-) -> Result<Proof, StoreError> {
-    let evidence = Evidence::read(tx, service, now)?;
+) -> Result<RevisionState, StoreError> {
+    let health = RevisionHealth::read(tx, service, now)?;
 
     let mut from = service.spec().task().clone();
     let mut to = next.task().clone();
@@ -133,10 +135,10 @@ fn judge_outgoing_spec(
     normalize(&mut to);
     let has_new_image = from.container().image != to.container().image;
 
-    if (evidence.is_healthy && from != to) || (evidence.has_written && has_new_image) {
-        return Ok(Proof::Good);
+    if (health.is_healthy && from != to) || (health.has_written && has_new_image) {
+        return Ok(RevisionState::Good);
     }
-    Ok(recorded.max(evidence.proof))
+    Ok(recorded.max(health.state))
 }
 
 /// Returns the initial state of the revision that an update has just given to `service`.
@@ -144,30 +146,30 @@ fn judge_incoming_spec(
     service: &Service,
     change: ChangeKind,
     old_goal: Goal,
-    old_proof: Proof,
-) -> Proof {
-    if old_proof == Proof::Unknown {
-        return Proof::Unknown;
+    old_state: RevisionState,
+) -> RevisionState {
+    if old_state == RevisionState::Unknown {
+        return RevisionState::Unknown;
     }
 
     if has_new_template(service) {
         // The data of a stopped service may have been moved or converted for the new spec, so the
         // old spec must not start again.
         if old_goal == Goal::Stopped && change != ChangeKind::Scale {
-            return Proof::Tried;
+            return RevisionState::Tried;
         }
-        if old_proof == Proof::Good {
-            return Proof::Untried;
+        if old_state == RevisionState::Good {
+            return RevisionState::Untried;
         }
-        return old_proof;
+        return old_state;
     }
 
     // The revision has the same tasks as the last good one, so it is good too. Ordinary scaling
     // saves the write: while the service has tasks, that state is derived without a record.
     if Phase::of(service) == Phase::Pending && task::replicas(service) > 0 {
-        return Proof::Unknown;
+        return RevisionState::Unknown;
     }
-    Proof::Good
+    RevisionState::Good
 }
 
 /// Returns true if replacing `task` is the first use of a new spec, and so must begin the update.
@@ -235,7 +237,7 @@ pub(crate) fn write_status(
         is_proven: true, ..
     } = change
     {
-        stored::set_proof(tx, &service, Proof::Good)?;
+        stored::set_revision_state(tx, &service, RevisionState::Good)?;
     }
 
     let service = tx.update(service)?;

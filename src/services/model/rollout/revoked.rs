@@ -12,7 +12,7 @@ use crate::storage::{Source, StoreError};
 
 /// Returns why the service must not be rolled back automatically, if its previous spec comes from a
 /// restored backup or needs a removed object.
-pub(crate) fn withdrawal_reason(
+pub(crate) fn revocation_reason(
     source: &impl Source,
     service: &Service,
 ) -> Result<Option<String>, StoreError> {

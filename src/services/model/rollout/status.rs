@@ -8,7 +8,7 @@
 
 use prost_types::Timestamp;
 
-use super::revoked::withdrawal_reason;
+use super::revoked::revocation_reason;
 use super::{policy, records};
 use crate::api::network::find_port_conflict;
 use crate::api::release::job_name;
@@ -358,7 +358,7 @@ fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreE
             "the previous spec's release command has not succeeded".to_owned(),
         ));
     }
-    if let Some(reason) = withdrawal_reason(tx, service)? {
+    if let Some(reason) = revocation_reason(tx, service)? {
         return Ok(Some(reason));
     }
 

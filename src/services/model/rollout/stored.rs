@@ -1,4 +1,4 @@
-//! The stored [`Proof`]: whether a service's current revision has run successfully.
+//! The stored [`RevisionState`]: whether a service's current revision has run successfully.
 //!
 //! The record shares a row with the update history, and a new service has no record. It applies to
 //! one spec version, so it becomes stale after a rollback, and after an update by a leader that
@@ -6,21 +6,21 @@
 //! state is derived from the service. That restarts no task, because the record has no influence on
 //! which tasks are outdated.
 
-use super::evidence::has_tried_later_spec;
+use super::health::has_tried_later_spec;
 use super::outdated::has_new_template;
 use super::{records, status};
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::admin::{StoredRollout, StoredUpdates};
 use crate::api::task;
 use crate::api::types::{Service, Task};
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source, StoreError, Tx};
 
-impl Proof {
+impl RevisionState {
     /// Returns true if the current revision has yet to run successfully, so that the previous spec
     /// is still the last good one.
-    pub(crate) fn is_lacking(self) -> bool {
-        matches!(self, Proof::Untried | Proof::Tried)
+    pub(crate) fn is_unproven(self) -> bool {
+        matches!(self, RevisionState::Untried | RevisionState::Tried)
     }
 }
 
@@ -28,17 +28,20 @@ impl Proof {
 ///
 /// The state is `Unknown` for a job, and for a service that has yet to get a task. For those, every
 /// update makes the replaced spec the rollback target, as in Docker.
-pub(crate) fn proof(source: &impl Source, service: &Service) -> Result<Proof, StoreError> {
+pub(crate) fn revision_state(
+    source: &impl Source,
+    service: &Service,
+) -> Result<RevisionState, StoreError> {
     let stored = records::get(source, &service.id)?;
-    let proof = current(&stored, service).proof();
+    let state = current(&stored, service).proof();
 
     // A revision that waits for its release command must not become the rollback target, even if it
     // has the task template of a good revision.
-    if Workload::of(service).hold.is_some() && !proof.is_lacking() {
-        return Ok(Proof::Untried);
+    if Workload::of(service).hold.is_some() && !state.is_unproven() {
+        return Ok(RevisionState::Untried);
     }
-    if proof != Proof::Unknown || task::is_job(service) {
-        return Ok(proof);
+    if state != RevisionState::Unknown || task::is_job(service) {
+        return Ok(state);
     }
 
     // There is no valid record, so derive the state from the update status.
@@ -48,22 +51,26 @@ pub(crate) fn proof(source: &impl Source, service: &Service) -> Result<Proof, St
         .is_some_and(|last| last.outcome == records::FAILED);
     let phase = Phase::of(service);
     if phase.is_unfinished_update() || (phase == Phase::Completed && has_failed) {
-        return Ok(Proof::Tried);
+        return Ok(RevisionState::Tried);
     }
     if !has_tasks(source, service) {
-        return Ok(Proof::Unknown);
+        return Ok(RevisionState::Unknown);
     }
     if phase == Phase::Pending && has_new_template(service) {
-        return Ok(Proof::Tried);
+        return Ok(RevisionState::Tried);
     }
 
     // The first revision and a revision that a rollback has restored count as good too, because
     // there is no better rollback target.
-    Ok(Proof::Good)
+    Ok(RevisionState::Good)
 }
 
-pub(crate) fn set_proof(tx: &mut Tx, service: &Service, proof: Proof) -> Result<(), StoreError> {
-    edit(tx, service, |rollout| rollout.set_proof(proof))
+pub(crate) fn set_revision_state(
+    tx: &mut Tx,
+    service: &Service,
+    state: RevisionState,
+) -> Result<(), StoreError> {
+    edit(tx, service, |rollout| rollout.set_proof(state))
 }
 
 /// Deletes a task. If the task shows that the service's new revision may have run, the revision is
@@ -76,9 +83,9 @@ pub(crate) fn delete_task(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if let Some(service) = tx.get::<Service>(&task.service_id)?
         && service.previous_spec.is_some()
         && has_tried_later_spec(&service, task)
-        && proof(&*tx, &service)? == Proof::Untried
+        && revision_state(&*tx, &service)? == RevisionState::Untried
     {
-        set_proof(tx, &service, Proof::Tried)?;
+        set_revision_state(tx, &service, RevisionState::Tried)?;
     }
     tx.delete::<Task>(&task.id)
 }

@@ -19,12 +19,12 @@
 
 use std::sync::Arc;
 
-use super::evidence::has_tried_later_spec;
+use super::health::has_tried_later_spec;
 use super::outdated::{differs, differs_on_any_node, task_of_previous_spec};
 use super::policy::{blocks_replacement, has_unfinished_update};
 use super::revoked::{removed_network, revoked_secret};
 use super::{records, status, stored};
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::network::{attachments, is_ingress_port};
 use crate::api::types::{EndpointSpec, Node, Service, Task};
 use crate::api::{release, task};
@@ -43,7 +43,7 @@ pub(crate) fn is_outdated(service: &Service, task: &Task, node: Option<&Node>) -
 
 /// The reason why a slot needs a new task. The slices contain all tasks of the slot.
 #[derive(Clone, Copy)]
-pub(crate) enum Occasion<'a> {
+pub(crate) enum NewTaskReason<'a> {
     /// The slot is new, or its tasks have all been stopped, as those of a global service are when
     /// their node is down.
     Vacancy(&'a [Arc<Task>]),
@@ -91,25 +91,25 @@ impl Target {
 pub(crate) fn of(
     source: &impl Source,
     service: &Service,
-    occasion: Occasion<'_>,
+    reason: NewTaskReason<'_>,
 ) -> Result<Target, StoreError> {
     let goal = Workload::of(service).goal;
     if !goal.has_tasks() {
         return Ok(Target::Nothing);
     }
 
-    let old = match occasion {
+    let old = match reason {
         // The successor of a job's task would do its work a second time.
-        Occasion::Successor(_) if task::is_job(service) => return Ok(Target::Nothing),
-        Occasion::Vacancy(slot) => task::last_in_slot(slot).map(|last| &**last),
-        Occasion::Restart(old, _) | Occasion::Successor(old) => Some(old),
+        NewTaskReason::Successor(_) if task::is_job(service) => return Ok(Target::Nothing),
+        NewTaskReason::Vacancy(slot) => task::last_in_slot(slot).map(|last| &**last),
+        NewTaskReason::Restart(old, _) | NewTaskReason::Successor(old) => Some(old),
     };
 
     // Keep the slot on an earlier revision if a rule calls for that, and the revision can still
     // run.
     if let Some(old) = old
-        && let Some(earlier) = last_good_for(source, service, old, occasion)?
-            .or_else(|| kept_while_held(service, old, occasion))
+        && let Some(earlier) = last_good_for(source, service, old, reason)?
+            .or_else(|| kept_while_held(service, old, reason))
         && let Some(earlier) = unless_revoked(source, service, earlier)?
         && can_follow(source, &earlier, old)?
         && removed_network(source, attachments(earlier.spec()))?.is_none()
@@ -145,7 +145,7 @@ fn unless_revoked(
 
 /// Returns the service with the spec of `old`, if the slot should keep that spec while the service
 /// waits for its release command.
-fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Option<Service> {
+fn kept_while_held(service: &Service, old: &Task, reason: NewTaskReason<'_>) -> Option<Service> {
     let hold = Workload::of(service).hold?;
 
     // If the new revision was deployed while the service was stopped, its migration may rely on the
@@ -156,7 +156,7 @@ fn kept_while_held(service: &Service, old: &Task, occasion: Occasion<'_>) -> Opt
 
     // A node that was down for several revisions must not bring back code for a former schema.
     let previous = with_previous_spec(service);
-    let is_obsolete = matches!(occasion, Occasion::Vacancy(_))
+    let is_obsolete = matches!(reason, NewTaskReason::Vacancy(_))
         && old.spec_version.unwrap_or_default().index
             < previous.spec_version.unwrap_or_default().index
         && !has_template(&previous, old);
@@ -168,29 +168,31 @@ fn last_good_for(
     source: &impl Source,
     service: &Service,
     old: &Task,
-    occasion: Occasion<'_>,
+    reason: NewTaskReason<'_>,
 ) -> Result<Option<Service>, StoreError> {
-    let (last_good, was_replaced) = match occasion {
+    let (last_good, was_replaced) = match reason {
         // The task with the last good spec may have been deleted. If `old` was created to replace a
         // running task, that shows that the slot had such a task.
-        Occasion::Vacancy(slot) => (
+        NewTaskReason::Vacancy(slot) => (
             last_good(source, service, old, slot)?,
             Succession::of(old).is_some() || Workload::of(service).hold.is_some(),
         ),
         // Once the update has ended, the new constraints would evict a task of the old spec again.
-        Occasion::Restart(..) if was_evicted(old) && !has_unfinished_update(service) => {
+        NewTaskReason::Restart(..) if was_evicted(old) && !has_unfinished_update(service) => {
             return Ok(None);
         }
-        Occasion::Restart(_, slot) => (
+        NewTaskReason::Restart(_, slot) => (
             last_good(source, service, old, slot)?,
-            gives_up(service, old, slot),
+            abandons_new_spec(service, old, slot),
         ),
         // While an update is paused, a drain does not wait for a spec that no node could prepare.
-        Occasion::Successor(_) if blocks_replacement(service) && drain::spares(source, old)? => {
+        NewTaskReason::Successor(_)
+            if blocks_replacement(service) && drain::spares(source, old)? =>
+        {
             let slot = SlotKey::of(old, service).tasks(source)?;
             (last_good(source, service, old, &slot)?, false)
         }
-        Occasion::Successor(_) => return Ok(None),
+        NewTaskReason::Successor(_) => return Ok(None),
     };
     if was_replaced || last_good.is_none() {
         return Ok(last_good);
@@ -209,7 +211,7 @@ fn last_good_for(
 /// Returns true if the slot should return to the last good spec, because the update is paused and a
 /// node has rejected the new task `ended` after the old task had to stop early. That happens in a
 /// move to another node with a volume. Each further attempt would stop the old task again.
-fn gives_up(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
+fn abandons_new_spec(service: &Service, ended: &Task, slot: &[Arc<Task>]) -> bool {
     let previous_version = service.previous_spec_version.unwrap_or_default().index;
     let is_later = |task: &Task| task.spec_version.unwrap_or_default().index > previous_version;
     task::observed_state(ended) == task::REJECTED
@@ -246,9 +248,9 @@ fn last_good(
     if slot.iter().any(|task| has_tried_later_spec(service, task)) {
         return Ok(None);
     }
-    let proof = stored::proof(source, service)?;
-    let is_untried =
-        proof == Proof::Untried || (proof == Proof::Tried && awaits_turn(service, old));
+    let state = stored::revision_state(source, service)?;
+    let is_untried = state == RevisionState::Untried
+        || (state == RevisionState::Tried && awaits_turn(service, old));
     if !is_untried {
         return Ok(None);
     }

@@ -21,7 +21,7 @@ use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::policy::stops_before_pull;
-use crate::services::model::rollout::target::{self, Occasion};
+use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::spec::{gives_up_data, has_exclusive_volume};
 use crate::services::model::wait::Cause;
@@ -78,7 +78,7 @@ pub(super) fn successor(
     old: &Task,
     factory: &TaskFactory,
 ) -> Result<Option<Task>, StoreError> {
-    let target = target::of(source, service, Occasion::Successor(old))?;
+    let target = target::of(source, service, NewTaskReason::Successor(old))?;
     Ok(target.successor(service, old, factory))
 }
 
@@ -339,7 +339,7 @@ impl<'a> Replacement<'a> {
         let old = self.old;
         Ok(!is_fallback(self.new)
             && is_outdated(source, service, old)?
-            && target::of(source, service, Occasion::Restart(old, &[]))?.keeps_spec_of(old))
+            && target::of(source, service, NewTaskReason::Restart(old, &[]))?.keeps_spec_of(old))
     }
 
     /// Stops the old task early, because a successor cannot be prepared while it runs.

@@ -132,7 +132,7 @@ use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_back};
 use crate::services::model::rollout::revoked::revoked_secret;
-use crate::services::model::rollout::target::{self, Occasion};
+use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::tasks::delay;
 use crate::services::model::tasks::failures::Failures;
 use crate::services::model::tasks::history::{
@@ -452,7 +452,7 @@ fn build_restart(
     }
 
     // Rule 4d: keep the last good spec.
-    let target = target::of(source, service, Occasion::Restart(old, &tasks))?;
+    let target = target::of(source, service, NewTaskReason::Restart(old, &tasks))?;
     let keeps_spec = target.keeps_spec_of(old);
     // The successor of an update in progress may never start, so it does not fill the slot.
     let is_filled = if keeps_spec && Workload::of(service).goal == Goal::Run {

@@ -10,7 +10,7 @@ use crate::api::task::{self, READY};
 use crate::api::types::Task;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::dependencies::RECHECK_INTERVAL;
-use crate::services::model::rollout::target::{self, Occasion, Target};
+use crate::services::model::rollout::target::{self, NewTaskReason, Target};
 use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::awaited;
@@ -148,7 +148,7 @@ pub(super) fn fill(
 
     let service = &*slot.service;
     let last = task::last_in_slot(&slot.tasks);
-    let task = match target::of(source, service, Occasion::Vacancy(&slot.tasks))? {
+    let task = match target::of(source, service, NewTaskReason::Vacancy(&slot.tasks))? {
         Target::Current => Some(factory.new_task(service, slot.key.slot, &slot.key.node_id)),
         other => last.and_then(|last| other.successor(service, last, factory)),
     };

@@ -1,7 +1,7 @@
 //! Table tests of [`next()`], on objects in memory.
 
 use super::*;
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::admin::{NodeDrain, StoredUpdates};
 use crate::api::labels::{AFTER_LABEL, MAX_UNAVAILABLE_LABEL};
 use crate::api::naming::STACK_LABEL;
@@ -135,7 +135,7 @@ fn pause_update(source: &mut MemorySource, service: &mut Service) {
     let mut stored = StoredUpdates::default();
     let rollout = stored.rollout.get_or_insert_default();
     rollout.spec_version = 2;
-    rollout.set_proof(Proof::Untried);
+    rollout.set_proof(RevisionState::Untried);
     source.add_record(&stored, service.id.as_str());
 }
 

@@ -15,7 +15,7 @@ use crate::api::task::{self, RUNNING};
 use crate::api::time;
 use crate::api::types::{Service, Task};
 use crate::services::model::facts::{Succession, Trigger};
-use crate::services::model::rollout::target::{self, Occasion, can_follow};
+use crate::services::model::rollout::target::{self, NewTaskReason, can_follow};
 use crate::services::model::rollout::{changes_resolution_mode, is_in_progress, is_start_first};
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::services::model::tasks::history::is_own_failure;
@@ -151,8 +151,12 @@ fn is_worth_keeping(source: &impl Source, slot: &Slot, old: &Task) -> Result<boo
         && task::is_runnable(old)
         && !task::has_stopped(old)
         && Succession::of(old).is_none()
-        && target::of(source, &slot.service, Occasion::Restart(old, &slot.tasks))?
-            .keeps_spec_of(old))
+        && target::of(
+            source,
+            &slot.service,
+            NewTaskReason::Restart(old, &slot.tasks),
+        )?
+        .keeps_spec_of(old))
 }
 
 /// Returns true if `last` failed for good before the update in progress began, or was resumed. The

@@ -32,7 +32,7 @@ use crate::services::leader::reconcile::Now;
 use crate::services::model::budget::{self, Shortage};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::drain::{self, Options, status};
-use crate::services::model::rollout::target::{self, Occasion};
+use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::slot::Slot;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::volumes::spec::local_volumes;
@@ -356,7 +356,11 @@ fn pending_successor(
     if task::restart_condition(old) == RestartCondition::None {
         return Ok(None);
     }
-    let target = target::of(view, &slot.service, Occasion::Restart(old, &slot.tasks))?;
+    let target = target::of(
+        view,
+        &slot.service,
+        NewTaskReason::Restart(old, &slot.tasks),
+    )?;
     let Some(mut new) = target.successor(&slot.service, old, factory) else {
         return Ok(None);
     };

@@ -21,7 +21,7 @@ use prost_types::Timestamp;
 
 use super::outdated::differs;
 use super::policy::{Policy, configured_monitor};
-use crate::api::admin::stored_rollout::Proof;
+use crate::api::admin::stored_rollout::RevisionState;
 use crate::api::task::{self, COMPLETE, FAILED, READY, RUNNING};
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::TaskFacts;
@@ -34,8 +34,8 @@ use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
 /// The health of a service's current revision at one point in time.
-pub(crate) struct Evidence {
-    pub proof: Proof,
+pub(crate) struct RevisionHealth {
+    pub state: RevisionState,
     /// Whether every slot is done: it has no outdated task, and its up-to-date task has either
     /// succeeded or has run for the monitor period and still runs.
     pub is_complete: bool,
@@ -52,13 +52,13 @@ pub(crate) struct Evidence {
     pub changes_in: Option<Duration>,
 }
 
-impl Evidence {
+impl RevisionHealth {
     /// Reads all tasks of a service that is not a job.
     pub(crate) fn read(
         source: &impl Source,
         service: &Service,
         now: Timestamp,
-    ) -> Result<Evidence, StoreError> {
+    ) -> Result<RevisionHealth, StoreError> {
         let policy = Policy::of(service, 0);
         let tasks = source.find::<Task>(By::ServiceId(service.id.clone()))?;
         let was_tried = tasks.iter().any(|task| has_tried_later_spec(service, task));
@@ -83,12 +83,12 @@ impl Evidence {
         let is_good = !runs_outdated_task
             && slots.iter().any(|slot| slot.has_passed)
             && failed_slots as f32 / slots.len() as f32 <= policy.max_failure_ratio;
-        let proof = if is_good {
-            Proof::Good
+        let state = if is_good {
+            RevisionState::Good
         } else if was_tried {
-            Proof::Tried
+            RevisionState::Tried
         } else {
-            Proof::Untried
+            RevisionState::Untried
         };
 
         let has_all_slots = slots.len() as u64 >= task::replicas(service).max(1);
@@ -99,8 +99,8 @@ impl Evidence {
         let has_settled = slots.iter().any(|slot| slot.has_settled);
         let has_written = slots.iter().any(|slot| slot.has_written);
 
-        Ok(Evidence {
-            proof,
+        Ok(RevisionHealth {
+            state,
             is_complete,
             is_healthy: has_settled && !has_failed,
             has_written: has_written && !has_failed && !runs_outdated_task,
