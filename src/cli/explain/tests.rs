@@ -11,7 +11,7 @@ use crate::api::types::{
 };
 use crate::services::controllers::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::leader::reconcile::{Now, Reconciler as _};
-use crate::services::model::facts::{Lack, TaskFacts};
+use crate::services::model::facts::{AllocationFailure, TaskFacts};
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::objects;
@@ -326,7 +326,9 @@ async fn down_node_that_holds_addresses_is_named() {
     let web = service("web", 1, 0);
     let mut waiting = task(&web, 1, TaskState::New, "");
     waiting.status.get_or_insert_default().err = "network net: 0 of 5 addresses free".into();
-    TaskFacts::edit(&mut waiting, |facts| facts.lack = Some(Lack::FreeAddress));
+    TaskFacts::edit(&mut waiting, |facts| {
+        facts.lack = Some(AllocationFailure::FreeAddress)
+    });
     waiting
         .spec
         .get_or_insert_default()

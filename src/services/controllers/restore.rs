@@ -19,7 +19,7 @@ use crate::services::model::restore;
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::{records, stored};
 use crate::services::model::slot::{Dismissal, dismiss};
-use crate::services::model::volumes::upkeep;
+use crate::services::model::volumes::maintenance;
 use crate::storage::{
     By, Interest, ReadTx, RecordTable, RecvError, Source as _, Store, StoreError, Tx,
 };
@@ -153,8 +153,8 @@ async fn finish(store: &Store) -> Result<(), StoreError> {
     )
     .await?;
 
-    let renames = read(store, upkeep::renames).await?;
-    update_in_batches(store, renames, "rename a volume's node", upkeep::apply).await?;
+    let renames = read(store, maintenance::renames).await?;
+    update_in_batches(store, renames, "rename a volume's node", maintenance::apply).await?;
 
     update_in_batches(store, nodes, "end the restore of a node", |tx, id| {
         restore::edit_node(tx, id, |node| node.missing_task_ids.clear())

@@ -117,7 +117,7 @@ facts! {
     note: Option<Cow<'a, str>> = "swarmmanager.note", borrow, display;
 
     /// The thing that the allocator lacks for the task, as a code such as `free-address`.
-    lack: Option<Lack> = "swarmmanager.lacks", parse, display;
+    lack: Option<AllocationFailure> = "swarmmanager.lacks", parse, display;
 
     /// The IDs of the nodes to try first: the replica's last node after another has rejected it, or
     /// the nodes that have an address in a subnet which has none left.
@@ -242,7 +242,7 @@ pub(crate) enum Interruption {
 /// in the leader's memory, so the cause is recorded on the task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "kebab-case")]
-pub(crate) enum Lack {
+pub(crate) enum AllocationFailure {
     FreeAddress,
     RequestedAddress,
     Port,
@@ -517,7 +517,7 @@ mod tests {
             is_suspended: true,
             interruption: Some(Interruption::WhileRunning),
             note: Some("left its data".into()),
-            lack: Some(Lack::FreeAddress),
+            lack: Some(AllocationFailure::FreeAddress),
             preferred_nodes: Some("n1 n2".into()),
             room_holder_id: Some("s1".into()),
             own_delay: Some(Duration::ZERO),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::services::model::facts::Lack;
+use crate::services::model::facts::AllocationFailure;
 
 /// The reason why a network, service, task or node cannot be allocated. Networks and services are
 /// identified by name, except in `NetworkNotFound` and `DuplicateIngress`, which hold an ID.
@@ -84,15 +84,17 @@ impl AllocError {
         }
     }
 
-    pub(super) fn lack(&self) -> Lack {
+    pub(super) fn lack(&self) -> AllocationFailure {
         match self {
             Self::AddressesExhausted { .. } | Self::AddressesReservedForNodes { .. } => {
-                Lack::FreeAddress
+                AllocationFailure::FreeAddress
             }
-            Self::AddressInUse { .. } | Self::AddressOutOfRange { .. } => Lack::RequestedAddress,
-            Self::PortInUse { .. } | Self::PortsExhausted { .. } => Lack::Port,
-            Self::IngressMissing => Lack::Ingress,
-            _ => Lack::Network,
+            Self::AddressInUse { .. } | Self::AddressOutOfRange { .. } => {
+                AllocationFailure::RequestedAddress
+            }
+            Self::PortInUse { .. } | Self::PortsExhausted { .. } => AllocationFailure::Port,
+            Self::IngressMissing => AllocationFailure::Ingress,
+            _ => AllocationFailure::Network,
         }
     }
 }

@@ -50,7 +50,7 @@ use crate::services::leader::LeaderService;
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::services::leader::scan::{TaskLoader, load_alone, scanning_loop};
 use crate::services::members::local_subnets;
-use crate::services::model::facts::Lack;
+use crate::services::model::facts::AllocationFailure;
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
 /// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
@@ -299,7 +299,7 @@ fn oversized_task_errors(applied: &[(Update, Option<ApplyOutcome>)]) -> Vec<Upda
                 full_network_ids: Vec::new(),
                 id: id.clone(),
                 error: "task is too large to store; attach fewer networks".to_owned(),
-                lack: Lack::Network,
+                lack: AllocationFailure::Network,
             });
         }
     }

@@ -12,7 +12,7 @@ use crate::api::types::{
     Endpoint, EndpointSpec, Network, NetworkAttachment, NetworkAttachmentConfig, Node, PortConfig,
     Service, Shared, Task, TaskStatus,
 };
-use crate::services::model::facts::{Lack, Succession, TaskFacts};
+use crate::services::model::facts::{AllocationFailure, Succession, TaskFacts};
 use crate::services::model::rollout::fallback;
 use crate::services::model::slot::{self, Input, Request};
 use crate::services::model::tasks::lifecycle;
@@ -164,7 +164,7 @@ pub(super) enum Update {
     TaskError {
         id: String,
         error: String,
-        lack: Lack,
+        lack: AllocationFailure,
         /// The networks that have no address left, if that is the reason.
         full_network_ids: Vec<String>,
     },
@@ -322,7 +322,7 @@ fn mark_pending(task: &mut Task, preferred_node_ids: &[String], now: Timestamp) 
 
 /// Records why a task cannot be allocated. Returns false, so that nothing is written, if the error
 /// is already stored or the task no longer needs an allocation.
-fn set_error(task: &mut Task, error: &str, lack: Lack, now: Timestamp) -> bool {
+fn set_error(task: &mut Task, error: &str, lack: AllocationFailure, now: Timestamp) -> bool {
     let status = task.status.get_or_insert_default();
     let previous = std::mem::replace(&mut status.err, error.to_owned());
     status.timestamp = Some(now);

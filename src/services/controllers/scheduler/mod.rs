@@ -51,7 +51,7 @@ use crate::services::leader::waits::Wait;
 use crate::services::model::csi::reservations::Reservations;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::volumes::homes::Homes;
-use crate::services::model::volumes::upkeep::{self, Chore};
+use crate::services::model::volumes::maintenance::{self, MaintenanceOp};
 use crate::storage::{By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use state::State;
@@ -112,7 +112,7 @@ impl SchedulerLoop {
 /// The decisions of one pass.
 pub struct Pass {
     decisions: Vec<Decision>,
-    chores: Vec<Chore>,
+    maintenance_ops: Vec<MaintenanceOp>,
     now: Timestamp,
 }
 
@@ -182,7 +182,7 @@ impl Reconciler for SchedulerLoop {
 
         // Volume records change whenever tasks start. They have their own timer, because resetting
         // the debounce for each would delay the placement of other tasks.
-        if state.volumes.has_chores() {
+        if state.volumes.needs_maintenance() {
             let due = now.instant + RECORD_DELAY;
             self.next_pass_at = Some(self.next_pass_at.map_or(due, |at| at.min(due)));
         }
@@ -206,17 +206,23 @@ impl Reconciler for SchedulerLoop {
         let (decisions, next_pass_at) = state.pass(now.instant);
         self.next_pass_at = next_pass_at;
 
-        let chores = state.volumes.take_chores();
-        (!decisions.is_empty() || !chores.is_empty()).then_some(Pass {
+        let maintenance_ops = state.volumes.take_maintenance();
+        (!decisions.is_empty() || !maintenance_ops.is_empty()).then_some(Pass {
             decisions,
-            chores,
+            maintenance_ops,
             now: now.wall,
         })
     }
 
     async fn perform(store: Store, work: Pass) -> Result<Self::Outcome, StoreError> {
         // Write the volume records first, because the decisions are validated against them.
-        update_in_batches(&store, work.chores, "record a volume", upkeep::apply).await?;
+        update_in_batches(
+            &store,
+            work.maintenance_ops,
+            "record a volume",
+            maintenance::apply,
+        )
+        .await?;
         commit::write(store, work.decisions, work.now).await
     }
 

@@ -238,7 +238,7 @@ pub(crate) fn check<'a, 'n>(
     is_writer: bool,
     node: &'n Node,
 ) -> Result<&'n NodeCsiInfo, Refusal<'a>> {
-    if let Some(cause) = closure(volume, is_writer) {
+    if let Some(cause) = unavailable_reason(volume, is_writer) {
         return Err((cause, None));
     }
 
@@ -277,7 +277,7 @@ pub(crate) fn check<'a, 'n>(
 }
 
 /// Returns the reason why the volume cannot serve such a mount on any node.
-fn closure(volume: &Volume, is_writer: bool) -> Option<Cause> {
+fn unavailable_reason(volume: &Volume, is_writer: bool) -> Option<Cause> {
     if volume.pending_delete {
         return Some(Cause::Deleting);
     }

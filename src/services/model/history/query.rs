@@ -114,7 +114,7 @@ pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>,
 }
 
 /// Returns whether a change was made at or before `point`.
-fn is_by(record: &HistoryRecord, point: &HistoryPoint) -> bool {
+fn is_at_or_before(record: &HistoryRecord, point: &HistoryPoint) -> bool {
     match &point.time {
         Some(time) => timestamp_nanos(&record.time.unwrap_or_default()) <= timestamp_nanos(time),
         None => record.index <= point.index,
@@ -123,7 +123,9 @@ fn is_by(record: &HistoryRecord, point: &HistoryPoint) -> bool {
 
 /// Returns those of an object's records that were made at or before `point`.
 fn up_to<'a>(records: &'a [HistoryRecord], point: &HistoryPoint) -> &'a [HistoryRecord] {
-    let later = records.iter().take_while(|record| !is_by(record, point));
+    let later = records
+        .iter()
+        .take_while(|record| !is_at_or_before(record, point));
     &records[later.count()..]
 }
 
@@ -138,7 +140,9 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
     let mut newest = BTreeMap::new();
     let mut add = |record: HistoryRecord| {
         if (request.stack.is_empty() || record.stack == request.stack)
-            && !request.since.is_some_and(|since| is_by(&record, &since))
+            && !request
+                .since
+                .is_some_and(|since| is_at_or_before(&record, &since))
         {
             let key = (record.index, record.kind.clone(), record.name.clone());
             newest.insert(key, without_object(record));
@@ -407,7 +411,7 @@ pub fn select(
 fn check_horizon(view: &ReadTx, stack: &str, point: &HistoryPoint) -> Result<(), QueryError> {
     let common = view.record_or_default::<HistoryRecord>(HORIZON_ID)?;
     let own = view.record_or_default::<HistoryRecord>(&stack_horizon_id(view, stack)?)?;
-    if is_by(&common, point) && is_by(&own, point) {
+    if is_at_or_before(&common, point) && is_at_or_before(&own, point) {
         return Ok(());
     }
     Err(Unanswerable(format!(

@@ -543,7 +543,7 @@ fn relink(task: &Arc<Task>, old: &Task, restart: &Task) -> Option<Change> {
         return None;
     }
 
-    let blocks_update = link.trigger == Trigger::Update && suits_no_node(task);
+    let blocks_update = link.trigger == Trigger::Update && is_unschedulable(task);
     if !task::is_placed(task) && !blocks_update {
         return None;
     }
@@ -557,7 +557,7 @@ fn relink(task: &Arc<Task>, old: &Task, restart: &Task) -> Option<Change> {
 ///
 /// That excludes a task that waits for an address, or for its turn on a full node. Such a task
 /// would take what the predecessor has freed, and leave nothing for the restart.
-fn suits_no_node(successor: &Task) -> bool {
+fn is_unschedulable(successor: &Task) -> bool {
     task::observed_state(successor) == PENDING
         && is_unplaceable(successor)
         && TaskFacts::room_holder_id(successor).is_none()

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use super::copy::{DataCopy, Since};
 use super::decision::{Decision, Facts, Home, Neighbor, NeighborData, by_node, decide};
+use super::maintenance::{Key, MaintenanceOp, choose_evictions};
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored::{self, SlotData};
-use super::upkeep::{Chore, Key, choose_evictions};
 use super::{pin, tasks};
 use crate::api::admin::{LocalVolume, VolumePin};
 use crate::api::naming::node_display_name;
@@ -61,7 +61,7 @@ pub(crate) struct Homes {
     prepared: BTreeSet<Arc<str>>,
     /// Whether a record has changed since the prepared tasks were last checked.
     has_new_copies: bool,
-    chores: BTreeSet<Chore>,
+    maintenance_ops: BTreeSet<MaintenanceOp>,
     /// The number of records that were added since the unused ones were last counted.
     growth: usize,
 }
@@ -388,7 +388,8 @@ impl Homes {
                     .push(copy.into());
             }
             if !new.is_indexed {
-                self.chores.insert(Chore::Upgrade { volume: name, slot });
+                self.maintenance_ops
+                    .insert(MaintenanceOp::Upgrade { volume: name, slot });
             }
         }
 
@@ -981,23 +982,25 @@ impl Homes {
 
 /// Background maintenance.
 impl Homes {
-    pub(crate) fn has_chores(&self) -> bool {
-        !self.chores.is_empty()
+    pub(crate) fn needs_maintenance(&self) -> bool {
+        !self.maintenance_ops.is_empty()
             || self.growth > UNUSED_MAX / 10
             || (self.has_new_copies && !self.prepared.is_empty())
     }
 
-    pub(crate) fn take_chores(&mut self) -> Vec<Chore> {
-        let mut chores: Vec<Chore> = std::mem::take(&mut self.chores).into_iter().collect();
+    pub(crate) fn take_maintenance(&mut self) -> Vec<MaintenanceOp> {
+        let mut maintenance_ops: Vec<MaintenanceOp> = std::mem::take(&mut self.maintenance_ops)
+            .into_iter()
+            .collect();
         if self.growth > UNUSED_MAX / 10 {
             self.growth = 0;
-            chores.extend(self.evictions());
+            maintenance_ops.extend(self.evictions());
         }
         if std::mem::take(&mut self.has_new_copies) {
             let misplaced = self.prepared.iter().filter(|id| self.is_misplaced(id));
-            chores.extend(misplaced.cloned().map(Chore::Replace));
+            maintenance_ops.extend(misplaced.cloned().map(MaintenanceOp::Replace));
         }
-        chores
+        maintenance_ops
     }
 
     fn is_misplaced(&self, task_id: &str) -> bool {
@@ -1014,7 +1017,8 @@ impl Homes {
                 .get(id)
                 .is_some_and(|user| self.needs_adoption(user))
         });
-        self.chores.extend(task_ids.into_iter().map(Chore::Adopt));
+        self.maintenance_ops
+            .extend(task_ids.into_iter().map(MaintenanceOp::Adopt));
     }
 
     fn needs_adoption(&self, user: &User) -> bool {
@@ -1032,7 +1036,7 @@ impl Homes {
     }
 
     /// Returns the deletions that bring the number of unused records within [`UNUSED_MAX`].
-    fn evictions(&self) -> Vec<Chore> {
+    fn evictions(&self) -> Vec<MaintenanceOp> {
         if self.entries.len() + self.pins.len() <= UNUSED_MAX {
             return Vec::new();
         }
@@ -1059,9 +1063,9 @@ impl Homes {
 
         let entries = choose_evictions(unused, UNUSED_MAX)
             .into_iter()
-            .map(Chore::Evict);
+            .map(MaintenanceOp::Evict);
         entries
-            .chain(stale_pins.into_iter().cloned().map(Chore::DropPin))
+            .chain(stale_pins.into_iter().cloned().map(MaintenanceOp::DropPin))
             .collect()
     }
 }

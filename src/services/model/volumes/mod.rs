@@ -15,15 +15,15 @@
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
 //! - `awaited`: the volumes whose data must be confirmed on a restored host.
 //! - `diagnosis`: the texts and remedies for a task that is separated from its data.
-//! - `upkeep`: background maintenance of the records, which the scheduler runs.
+//! - `maintenance`: background maintenance of the records, which the scheduler runs.
 
 pub(crate) mod awaited;
 pub(crate) mod copy;
 pub(crate) mod decision;
 pub(crate) mod diagnosis;
 pub(crate) mod homes;
+pub(crate) mod maintenance;
 pub(crate) mod pin;
 pub mod spec;
 pub(crate) mod stored;
 pub(crate) mod tasks;
-pub(crate) mod upkeep;

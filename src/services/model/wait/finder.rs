@@ -15,7 +15,7 @@ use crate::api::task::{self, ASSIGNED, READY, is_ready};
 use crate::api::types::{Network, Node, NodeRole, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::{self, Shortage};
-use crate::services::model::facts::{Lack, TaskFacts};
+use crate::services::model::facts::{AllocationFailure, TaskFacts};
 use crate::services::model::filters::Requirements;
 use crate::services::model::filters::nodes::Nodes;
 use crate::services::model::filters::survey::{Survey, survey};
@@ -130,12 +130,12 @@ impl<'a> Waits<'a> {
 
         // The attachment of a standalone container has no service.
         let mut service = Arc::<Service>::default();
-        let mut ruled = None;
+        let mut slot_wait = None;
         let mut old = None;
         if let Some(slot) = Slot::of(self.view, task)? {
             // The slot's rules do not delay allocation and scheduling, unless the task is deferred.
             if task::observed_state(task) >= ASSIGNED || TaskFacts::is_deferred(task) {
-                ruled = self.ruled(&slot, task)?;
+                slot_wait = self.slot_wait(&slot, task)?;
             }
             old = self.serving_predecessor(&slot, task)?;
             service = slot.service;
@@ -145,7 +145,7 @@ impl<'a> Waits<'a> {
         let owner = release::owner_of(self.view, task.service_annotations())?;
         let editable = owner.as_ref().unwrap_or(&service);
         let mut survey = None;
-        let (cause, mut remedies) = match (stage, node, ruled) {
+        let (cause, mut remedies) = match (stage, node, slot_wait) {
             (Stage::Ended, _, Some(found @ (Cause::RestartDelay { .. }, _))) => found,
             (Stage::Running | Stage::Stopping | Stage::Ended, ..) => return Ok(None),
             (Stage::Allocation, _, Some(found)) => found,
@@ -155,8 +155,8 @@ impl<'a> Waits<'a> {
             }
             (_, None, _) => (Cause::LostNode(None), Vec::new()),
             (Stage::UnreachableNode, Some(node), _) => self.on_lost_node(editable, task, node)?,
-            (Stage::StartDelay | Stage::Starting, Some(node), ruled) => {
-                self.on_node(task, node, ruled)?
+            (Stage::StartDelay | Stage::Starting, Some(node), slot_wait) => {
+                self.on_node(task, node, slot_wait)?
             }
         };
 
@@ -240,7 +240,7 @@ impl<'a> Waits<'a> {
     }
 
     /// Returns the reason why [`slot::next()`] makes the task wait, if it does.
-    fn ruled(&self, slot: &Slot, task: &Task) -> Result<Option<Found>, StoreError> {
+    fn slot_wait(&self, slot: &Slot, task: &Task) -> Result<Option<Found>, StoreError> {
         let mut input = Input::new(self.now, Request::Continue);
         input.readiness = Some(&self.readiness);
         let Step::Wait(waits) = slot::next(self.view, slot, &input)? else {
@@ -259,11 +259,13 @@ impl<'a> Waits<'a> {
         }
         let lack = TaskFacts::lack(task);
         let remedies = match lack {
-            Some(Lack::FreeAddress) => self.free_addresses(task)?,
-            Some(Lack::RequestedAddress) => vec![Remedy::Task(TaskRemedy::ChangeAddress)],
-            Some(Lack::Port) => vec![Remedy::Task(TaskRemedy::ChangePort)],
-            Some(Lack::Ingress) => vec![Remedy::Task(TaskRemedy::CreateIngress)],
-            Some(Lack::Network) => vec![Remedy::Task(TaskRemedy::ChangeNetwork)],
+            Some(AllocationFailure::FreeAddress) => self.free_addresses(task)?,
+            Some(AllocationFailure::RequestedAddress) => {
+                vec![Remedy::Task(TaskRemedy::ChangeAddress)]
+            }
+            Some(AllocationFailure::Port) => vec![Remedy::Task(TaskRemedy::ChangePort)],
+            Some(AllocationFailure::Ingress) => vec![Remedy::Task(TaskRemedy::CreateIngress)],
+            Some(AllocationFailure::Network) => vec![Remedy::Task(TaskRemedy::ChangeNetwork)],
             None => Vec::new(),
         };
         Ok((Cause::Allocation(lack), remedies))
@@ -476,7 +478,7 @@ impl<'a> Waits<'a> {
         &self,
         task: &Task,
         node: Arc<Node>,
-        ruled: Option<Found>,
+        slot_wait: Option<Found>,
     ) -> Result<Found, StoreError> {
         let state = task::observed_state(task);
         if state == ASSIGNED
@@ -484,7 +486,7 @@ impl<'a> Waits<'a> {
         {
             return Ok(found);
         }
-        if let Some(found) = ruled {
+        if let Some(found) = slot_wait {
             return Ok(found);
         }
 

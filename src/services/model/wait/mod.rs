@@ -6,7 +6,7 @@
 //! render the resulting [`Wait`]. It is computed on request and from the store, so a manager without
 //! a quorum has it too.
 //!
-//! A new reason to wait is a variant of [`Cause`], with its text and its [`Wait::patience`].
+//! A new reason to wait is a variant of [`Cause`], with its text and its [`Wait::overdue_after`].
 
 pub(crate) mod cluster_volumes;
 mod finder;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use strum_macros::{IntoStaticStr, VariantArray};
 
 use super::budget::Shortage;
-use super::facts::{Lack, start_delay};
+use super::facts::{AllocationFailure, start_delay};
 use super::filters::survey::Survey;
 use super::filters::{Filter, text};
 use super::progress::RESPONSE_MAX;
@@ -100,7 +100,7 @@ pub(crate) enum Cause {
     /// The allocator has not processed the task yet.
     Allocator,
     /// The allocation of addresses or ports has failed. Earlier versions did not record why.
-    Allocation(Option<Lack>),
+    Allocation(Option<AllocationFailure>),
     /// The scheduler has not processed the task yet.
     Scheduler,
     /// The task is unschedulable. If it is bound to one node, `holders` are the tasks that use the
@@ -220,14 +220,14 @@ pub(crate) struct Wait {
 
 impl Wait {
     /// Returns the time after which the wait needs an operator, or `None` if it never does.
-    fn patience(&self) -> Option<Duration> {
+    fn overdue_after(&self) -> Option<Duration> {
         let extra = |period: Option<prost_types::Duration>| {
             time::to_std_or_zero(period.as_ref()).min(EXTRA_MAX)
         };
 
         Some(match &self.cause {
             Cause::Home(_, HomeFault::Outage(outage)) if !outage.may_pass => Duration::ZERO,
-            Cause::Allocation(Some(Lack::FreeAddress))
+            Cause::Allocation(Some(AllocationFailure::FreeAddress))
             | Cause::Home(_, HomeFault::Constraints)
             | Cause::AwaitedVolume(_)
             | Cause::SilentHome(_)
@@ -271,7 +271,7 @@ impl Wait {
 
     /// Returns true if the wait has lasted long enough for doctor to report it.
     pub(crate) fn is_overdue(&self) -> bool {
-        self.patience().is_some_and(|patience| self.age >= patience)
+        self.overdue_after().is_some_and(|limit| self.age >= limit)
     }
 
     /// Returns true if doctor should report the wait as critical.
@@ -284,7 +284,7 @@ impl Wait {
             Cause::ClusterVolume {
                 is_on_down_node, ..
             } => is_on_down_node || self.age > STEP_MAX,
-            Cause::Allocation(lack) => lack == Some(Lack::FreeAddress),
+            Cause::Allocation(lack) => lack == Some(AllocationFailure::FreeAddress),
             _ => self.is_for_data(),
         }
     }
@@ -356,7 +356,7 @@ impl Wait {
             .min();
         Some(match self.cause {
             Cause::Dependency(_) | Cause::Budget(_) => return None,
-            Cause::Allocation(Some(Lack::FreeAddress)) => PendingReason::Addresses,
+            Cause::Allocation(Some(AllocationFailure::FreeAddress)) => PendingReason::Addresses,
             Cause::Allocation(_) => PendingReason::Allocation,
             Cause::Node { .. } => closest.unwrap_or(PendingReason::NoNode),
             _ => PendingReason::Queued,

@@ -8,7 +8,7 @@ use crate::api::release;
 use crate::api::task::has_failed;
 use crate::api::time::{self, rfc3339_secs};
 use crate::api::types::TaskState;
-use crate::services::model::facts::Lack;
+use crate::services::model::facts::AllocationFailure;
 use crate::services::model::remedy::{Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::rollout::policy::Policy;
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
@@ -192,7 +192,7 @@ fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
                 Kind::VolumeUnavailable
             }
             Cause::ClusterVolume { .. } => Kind::ClusterVolumeUnavailable,
-            Cause::Allocation(Some(Lack::FreeAddress)) => Kind::SubnetExhausted,
+            Cause::Allocation(Some(AllocationFailure::FreeAddress)) => Kind::SubnetExhausted,
             _ if wait.pending_reason().is_some() => Kind::TasksPending,
             // Without a leader, the nodes' reports are not stored.
             _ if checks.facts.raft_status().leader_raft_id == 0 => continue,

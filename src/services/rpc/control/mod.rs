@@ -238,7 +238,7 @@ impl ControlService {
         if self.actor.scope.is_none() {
             return Ok(By::All);
         }
-        Ok(self.stacks.turn(&self.store).await?.rollback_candidates())
+        Ok(self.stacks.lock(&self.store).await?.rollback_candidates())
     }
 
     /// Converts a handler's result, and logs the refusal of a request that is not a read. The
@@ -381,7 +381,7 @@ impl ControlService {
             let share = self.shares.of(&self.actor.listener);
             share.wait_for_pace().await?;
             let managers = self.members.members().unwrap_or_default();
-            limits = Some((scope, share, self.stacks.turn(&self.store).await?, managers));
+            limits = Some((scope, share, self.stacks.lock(&self.store).await?, managers));
         }
 
         let run = |tx: &mut Tx| -> ControlResult<(R, bool)> {

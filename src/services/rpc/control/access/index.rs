@@ -24,12 +24,12 @@ use crate::storage::{
     Store, StoreError, StoreObject, Stored, Subscription, Table, Tx,
 };
 
-const TURN_TIMEOUT: Duration = Duration::from_secs(15);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The period in which events are applied between writes, so that they do not accumulate.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lock on the index.
-pub(crate) type Turn = OwnedMappedMutexGuard<Option<Index>, Index>;
+pub(crate) type IndexGuard = OwnedMappedMutexGuard<Option<Index>, Index>;
 
 /// The index of one manager; `None` until it is needed, and after it has lost events.
 #[derive(Clone, Default)]
@@ -37,13 +37,13 @@ pub(crate) struct SharedIndex(Arc<Mutex<Option<Index>>>);
 
 impl SharedIndex {
     /// Locks the index, which waits for earlier limited writes, and brings it up to date.
-    pub(crate) async fn turn(&self, store: &Store) -> ControlResult<Turn> {
-        let guard = tokio::time::timeout(TURN_TIMEOUT, self.0.clone().lock_owned()).await;
+    pub(crate) async fn lock(&self, store: &Store) -> ControlResult<IndexGuard> {
+        let guard = tokio::time::timeout(LOCK_TIMEOUT, self.0.clone().lock_owned()).await;
         let mut guard = guard.map_err(|_| busy())?;
 
         let store = store.clone();
         let shared = Arc::downgrade(&self.0);
-        blocking(move || -> ControlResult<Turn> {
+        blocking(move || -> ControlResult<IndexGuard> {
             if let Some(index) = &mut *guard {
                 if index.apply_events().is_err() {
                     *index = Index::load(&store)?;

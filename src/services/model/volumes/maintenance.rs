@@ -39,7 +39,7 @@ impl Key {
 /// One maintenance operation. The index that queues it may be stale, so the transaction checks
 /// again that the operation is needed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Chore {
+pub(crate) enum MaintenanceOp {
     /// Record the node of the running task with this ID.
     Adopt(Arc<str>),
     /// Mark the prepared task with this ID for replacement, because the data that it follows has
@@ -54,32 +54,34 @@ pub(crate) enum Chore {
 }
 
 /// The name that identifies a failed operation in the log.
-impl AsRef<str> for Chore {
+impl AsRef<str> for MaintenanceOp {
     fn as_ref(&self) -> &str {
         match self {
-            Chore::Adopt(task_id) | Chore::Replace(task_id) => task_id,
-            Chore::Upgrade { volume, .. } | Chore::Evict(Key { volume, .. }) => volume,
-            Chore::DropPin(service) => service,
+            MaintenanceOp::Adopt(task_id) | MaintenanceOp::Replace(task_id) => task_id,
+            MaintenanceOp::Upgrade { volume, .. } | MaintenanceOp::Evict(Key { volume, .. }) => {
+                volume
+            }
+            MaintenanceOp::DropPin(service) => service,
         }
     }
 }
 
 /// Applies the operation, unless it is no longer needed.
-pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
-    match chore {
-        Chore::Adopt(task_id) => {
+pub(crate) fn apply(tx: &mut Tx, operation: &MaintenanceOp) -> Result<(), StoreError> {
+    match operation {
+        MaintenanceOp::Adopt(task_id) => {
             if let Some(task) = tx.get::<Task>(task_id)? {
                 tasks::adopt(tx, &task)?;
             }
         }
-        Chore::Replace(task_id) => {
+        MaintenanceOp::Replace(task_id) => {
             if let Some(task) = tx.get::<Task>(task_id)?
                 && task.desired_state < RUNNING
             {
                 tasks::mark_released(tx, &task)?;
             }
         }
-        Chore::Upgrade { volume, slot } => {
+        MaintenanceOp::Upgrade { volume, slot } => {
             let mut volume = stored::get(&*tx, volume, *slot)?;
             for copy in &mut volume.copies {
                 if let Some(node) = tx.get::<Node>(&copy.node_id)? {
@@ -88,7 +90,7 @@ pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
             }
             stored::put(tx, &volume)?;
         }
-        Chore::Evict(key) => {
+        MaintenanceOp::Evict(key) => {
             let services = tx.find::<Service>(By::Name(key.service.clone()))?;
             if !services.iter().any(|service| key.is_used_by(service)) {
                 let mut volume = stored::get(&*tx, &key.volume, key.slot)?;
@@ -96,7 +98,7 @@ pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
                 stored::put(tx, &volume)?;
             }
         }
-        Chore::DropPin(service) => {
+        MaintenanceOp::DropPin(service) => {
             if tx.count::<Service>(By::Name(service.clone()))? == 0 {
                 tx.delete_record::<VolumePin>(service)?;
             }
@@ -107,7 +109,7 @@ pub(crate) fn apply(tx: &mut Tx, chore: &Chore) -> Result<(), StoreError> {
 
 /// Returns the operations that refresh stale hostnames in the records, as after a restore on a new
 /// host. Messages would otherwise say that the data is on the lost host.
-pub(crate) fn renames(view: &ReadTx) -> Result<Vec<Chore>, StoreError> {
+pub(crate) fn renames(view: &ReadTx) -> Result<Vec<MaintenanceOp>, StoreError> {
     let mut names = BTreeMap::new();
     for node in view.find::<Node>(By::All)? {
         names.insert(node.id.clone(), node_display_name(&node));
@@ -120,11 +122,11 @@ pub(crate) fn renames(view: &ReadTx) -> Result<Vec<Chore>, StoreError> {
         })
     })?;
 
-    let chores = outdated.into_iter().map(|volume| Chore::Upgrade {
+    let maintenance_ops = outdated.into_iter().map(|volume| MaintenanceOp::Upgrade {
         volume: volume.name,
         slot: volume.slot,
     });
-    Ok(chores.collect())
+    Ok(maintenance_ops.collect())
 }
 
 /// Chooses the entries to evict so that `keep` remain. The stack with the most entries loses its
