@@ -112,7 +112,12 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
         ));
         old.create_service(name, &format!("--mount src={name},dst=/data"));
     }
-    old.wait_output("docker service ls | grep -c 1/1", "2");
+    let bare = old.sh("mkdir $STATE-bare; echo $STATE-bare");
+    old.sh(&format!(
+        "docker volume create -o type=none -o o=bind -o device={bare} bare"
+    ));
+    old.create_service("bare", "--mount src=bare,dst=/data");
+    old.wait_output("docker service ls | grep -c 1/1", "3");
     let from = old.sh(VOLUMES_DIR);
     let backup = old.sh(BACK_UP);
     old.power_off();
@@ -125,10 +130,11 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
     new.sh(&copy("early"));
     new.reboot_at(new.host.ip);
     new.sh(&copy("late"));
+    new.sh(&copy("bare"));
     restore(&mut new, &backup);
 
     let report = new.sh("swarmctl cluster recover --yes 2>&1");
-    for needless in ["absent or empty", "Warning", "silent nodes"] {
+    for needless in ["Volume early", "Volume late", "Warning", "silent nodes"] {
         assert!(!report.contains(needless), "{report}");
     }
     assert_contains(&report, &format!("Node {},", new.sh("docker node ls -q")));
@@ -137,8 +143,13 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
     let advice = new.sh(&format!("swarm-db restore {backup} $STATE-again"));
     assert!(!advice.contains("other nodes"), "{advice}");
 
+    // A bound directory without files is awaited like any empty volume.
+    assert_contains(&report, &format!("copy its files to {bare},"));
+    new.sh(&format!(
+        "echo rows >{bare}/table; swarmctl volume accept bare"
+    ));
     new.wait_output(
         "for id in $(docker ps -q); do docker exec $id cat /data/table; done",
-        "rows\nrows",
+        "rows\nrows\nrows",
     );
 }

@@ -85,6 +85,9 @@ impl VolumeChecker {
             tracing::warn!(name = volume.name, error, "cannot examine volume");
             false
         });
+
+        // The operator must copy the files to where the Engine mounts them from.
+        let path = bind_source(&stored_options(&path).await).unwrap_or(path);
         VolumeCheck {
             volume: Some(volume),
             has_data,
@@ -103,17 +106,22 @@ impl VolumeChecker {
             && volume.state() == State::Unchecked
             && tokio::fs::try_exists(path).await?;
         if let Some(listed) = &listed
-            && (is_original || is_stored_elsewhere(listed))
+            && (is_original || listed["Driver"] != "local")
         {
             return Ok(true);
         }
 
         // The Engine lists a copied volume without its options, although it mounts the device.
-        if let Some(options) = device_options(&stored_options(path).await) {
+        let stored = stored_options(path).await;
+        if let Some(options) = device_options(&stored) {
             if listed.is_none() {
                 self.register_device(&volume.name, options).await?;
             }
-            return Ok(true);
+            return match bind_source(&stored) {
+                Some(source) => Ok(has_files(&source, &volume.name).await?),
+                // Any other device, such as an NFS export, cannot be read until it is mounted.
+                None => Ok(true),
+            };
         }
 
         let context = || format!("cannot read {}", path.display());
@@ -183,12 +191,6 @@ pub(super) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns true for a volume that was created by hand with a plugin, or on a device such as an NFS
-/// export. Its directory is empty until a container mounts it.
-fn is_stored_elsewhere(volume: &Value) -> bool {
-    volume["Driver"] != "local" || volume["Options"]["device"].is_string()
-}
-
 /// Reads the options that the Engine keeps beside a volume's directory `path`. Returns `null` if
 /// there are none.
 async fn stored_options(path: &Path) -> Value {
@@ -206,6 +208,15 @@ fn device_options(stored: &Value) -> Option<Value> {
         "type": stored["MountType"].as_str().unwrap_or_default(),
         "o": stored["MountOpts"].as_str().unwrap_or_default(),
     }))
+}
+
+/// Returns the directory of this host that a volume with these [`stored_options`] binds, if any.
+fn bind_source(stored: &Value) -> Option<PathBuf> {
+    let mut flags = stored["MountOpts"].as_str()?.split(',');
+    if !flags.any(|flag| matches!(flag, "bind" | "rbind")) {
+        return None;
+    }
+    stored["MountDevice"].as_str().map(PathBuf::from)
 }
 
 /// Returns true if the directory `path` of the volume `name` has a file at any depth.
