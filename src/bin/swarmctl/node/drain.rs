@@ -106,6 +106,9 @@ impl Drain<'_> {
     async fn begin(&mut self) -> anyhow::Result<DrainNodeResponse> {
         let must_ask = self.must_ask();
         let response = self.request(/* dry_run */ must_ask).await?;
+        for note in &response.notes {
+            eprintln!("{}", sanitize(note));
+        }
         for warning in &response.warnings {
             eprintln!("Warning: {}", sanitize(warning));
         }

@@ -98,11 +98,13 @@ fn begin(
         Some(stored) if !stored.is_undone => DrainStatus {
             state: State::Running as i32,
             message: String::new(),
+            // The client that asked for start-first may still be waiting for the result.
+            start_first: stored.start_first && stored.state() == State::Running,
             ..stored
         },
         _ => status::initial(&*tx, node_id, &plan.staying, now)?,
     };
-    next.start_first = options.start_first;
+    next.start_first |= options.start_first;
 
     // Even a drained node is written, so that the controllers look at its tasks again.
     let spec = node.spec.get_or_insert_default();
@@ -294,8 +296,8 @@ impl Plan {
         Ok(None)
     }
 
-    /// Warns of each replica that leaves its data behind, unless its service has asked for that with
-    /// a label, as a proxy or a cache does.
+    /// Names each replica that leaves its data behind. That is only a note if its service has asked
+    /// for it with a label, as a proxy or a cache does.
     fn warn_about_volumes(
         &mut self,
         view: &ReadTx,
@@ -303,20 +305,26 @@ impl Plan {
         replicas: &[Arc<Task>],
     ) -> Result<(), StoreError> {
         for task in replicas {
-            let service = view.get::<Service>(&task.service_id)?.unwrap_or_default();
-            let labels = &service.spec().annotations().labels;
-            if self.staying.contains_key(&task.id) || labels.contains_key(AFFINITY_LABEL) {
+            if self.staying.contains_key(&task.id) {
                 continue;
             }
 
+            let service = view.get::<Service>(&task.service_id)?.unwrap_or_default();
+            let labels = &service.spec().annotations().labels;
+            let texts = match labels.get(AFFINITY_LABEL).map(String::as_str) {
+                Some("prefer" | "none") => &mut self.response.notes,
+                _ => &mut self.response.warnings,
+            };
             for volume in local_volumes(task) {
-                self.response.warnings.push(format!(
+                texts.push(format!(
                     "{} uses volume {volume} on node {}. It moves without that data.",
                     short_task_name(task),
                     node_display_name(node)
                 ));
             }
         }
+
+        self.response.notes.truncate(status::REPLICAS_MAX);
         self.response.warnings.truncate(status::REPLICAS_MAX);
         Ok(())
     }
