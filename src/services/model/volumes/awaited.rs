@@ -145,6 +145,18 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
         }
     })?;
 
+    // A waiting task shows the volume of its slot, also after its service has been renamed.
+    let is_waiting =
+        |desired: i32, observed: i32| desired <= task::COMPLETE && observed <= task::READY;
+    view.each_task_in_states(is_waiting, |task| {
+        if let Some(replica) = unstarted_replica(task) {
+            for name in replica.volumes() {
+                let users = users_by_volume.entry(name.clone()).or_default();
+                users.insert(replica.service.clone());
+            }
+        }
+    })?;
+
     // A name such as `data-{{.Task.Slot}}` was expanded only for the first slot, so such a service
     // keeps all the volumes that were recorded for it.
     for volume in &mut volumes {

@@ -360,15 +360,19 @@ impl Migration for MigrationService {
         let _guard = self.begin_role_change()?;
         // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
         if self.allow_engine_managers {
-            let unused_volumes = self.check_restore().await?;
+            self.check_restore().await?;
             self.remove_owned_jobs().await?;
             self.replace_engine_keys().await?;
-            self.forget_volumes(&unused_volumes).await?;
             retention::erase_all(&self.store)
                 .await
                 .map_err(store_status)?;
         }
+
+        // A service may have been deployed during the steps above. The waits end only after the
+        // promotion, so that a revert which fails leaves the volumes protected.
+        let unused_volumes = self.check_restore().await?;
         self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
+        self.forget_volumes(&unused_volumes).await?;
         tracing::info!("promoted the paired Docker Engines");
         Ok(Response::new(PromoteEnginesResponse {}))
     }
