@@ -55,11 +55,8 @@ impl Fields {
         let address = self.get("serveraddress");
         let address = address.split_once("://").map_or(address, |(_, rest)| rest);
         let host = address.split('/').next().unwrap_or_default();
-        (host.is_empty() || canonical_domain(host) == registry) && self.has_secret()
-    }
-
-    fn has_secret(&self) -> bool {
-        SECRET_FIELDS.iter().any(|name| !self.get(name).is_empty())
+        (host.is_empty() || canonical_domain(host) == registry)
+            && SECRET_FIELDS.iter().any(|name| !self.get(name).is_empty())
     }
 }
 
@@ -183,7 +180,7 @@ pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String
 }
 
 /// Returns the login with which to look up an image's digest, unless the client has `sent` a
-/// credential of its own. A client that is not logged in may send one with only empty fields.
+/// credential for that registry. A client that is not logged in may send one with empty fields.
 ///
 /// Without a digest, the deploy of a new `:latest` would change no spec, and the old image would
 /// keep running.
@@ -192,14 +189,15 @@ pub(crate) fn login_for_lookup(
     image: &str,
     sent: &[u8],
 ) -> Result<Option<String>, StoreError> {
-    if Fields::decode(sent).is_some_and(|fields| fields.has_secret()) {
-        return Ok(None);
-    }
     let Ok(image) = ImageRef::parse(image) else {
         return Ok(None);
     };
+    let registry = canonical_domain(&image.domain);
+    if Fields::decode(sent).is_some_and(|fields| fields.is_for(&registry)) {
+        return Ok(None);
+    }
 
-    let login = find_login(source, &canonical_domain(&image.domain))?;
+    let login = find_login(source, &registry)?;
     Ok(login.map(|login| String::from_utf8_lossy(&login.spec().data).into_owned()))
 }
 
