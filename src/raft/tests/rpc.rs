@@ -604,7 +604,7 @@ async fn invalid_membership_requests_are_rejected() {
             true,
             Code::FailedPrecondition,
             "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
-             run `swarmd-pair enable` on this host first",
+             start every swarmd manager with --allow-engine-managers",
         ),
         (
             "10.0.0.2:3",

@@ -336,11 +336,15 @@ impl MembershipService {
         if !self.admits_engines() {
             // The Engine discards its identity after this error, without telling the cluster.
             self.nodes.remove_newcomer(node_id).await;
-            return Err(permanent_rejection(
+            let remedy = if self.nodes.is_migrating() {
+                "start every swarmd manager with --allow-engine-managers"
+            } else {
+                "run `swarmd-pair enable` on this host first"
+            };
+            return Err(permanent_rejection(format!(
                 "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
-                 run `swarmd-pair enable` on this host first"
-                    .to_owned(),
-            ));
+                 {remedy}"
+            )));
         }
         if self.member.configuration().learners().next().is_some() {
             return Err(Status::unavailable(

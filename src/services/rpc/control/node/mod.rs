@@ -334,13 +334,13 @@ fn membership_unknown() -> ControlError {
 pub(in crate::services) fn check_engine_promotion(
     tx: &Tx,
     node: &Node,
-    allow_engine_managers: bool,
+    admits_engines: bool,
 ) -> ControlResult<()> {
     if !is_docker_engine(node) {
         return Ok(());
     }
 
-    let reason = if !allow_engine_managers {
+    let reason = if !admits_engines {
         "a Docker Engine cannot be a manager of this cluster; on that host, run `swarmd-pair \
          enable` (or swarmd --pair-engine) and join with the manager token"
     } else if default_cluster(tx)?
