@@ -33,7 +33,7 @@ use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::rollout::revoked::revoked_secret;
-use crate::services::model::tasks::failures::STABLE_AFTER;
+use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, STABLE_AFTER};
 use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Affinity;
@@ -365,12 +365,13 @@ fn service_facts(
         };
         facts.scan = TaskScan::read(view, service, nodes, facts.progress, STABLE_AFTER, now)?;
 
-        // The first scan has found how long the failed tasks ran. If they failed quickly, a task
-        // that still runs has recovered sooner, but another slot may still be crashing.
-        if let Some((task, _)) = &facts.scan.restarting
+        // If the earlier tasks failed quickly, a running task counts as recovered sooner. The scan
+        // is then repeated with that shorter time, because another slot may still be crashing.
+        if let Some((task, failures)) = &facts.scan.restarting
+            && failures.count >= CRASH_LOOP_FAILURES
             && task::observed_state(task) == RUNNING
         {
-            let stable_after = recovery_time(facts.scan.last_exit.as_deref());
+            let stable_after = recovery_time(view, service)?;
             let scan = TaskScan::read(view, service, nodes, facts.progress, stable_after, now)?;
             facts.scan.restarting = scan.restarting;
         }
@@ -381,11 +382,30 @@ fn service_facts(
 /// Returns the time for which a task must run until its crash loop is no longer reported.
 ///
 /// A web server that exited at once while its database was down has recovered after a minute. A
-/// program that crashes every two minutes has not, so a task must also clearly outlast the task that
-/// exited last.
-fn recovery_time(last_exit: Option<&Task>) -> Duration {
-    let last_run = last_exit.map_or(Duration::ZERO, TaskFacts::longest_run);
-    last_run
+/// program that crashes every two minutes has not, so a task must also clearly outlast its
+/// predecessor. If several slots are in a crash loop, the longest of their last runs counts.
+fn recovery_time(view: &ReadTx, service: &Service) -> Result<Duration, StoreError> {
+    let mut looping_slots = Vec::new();
+    let mut last_exits = BTreeMap::new();
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+        // The slots of a global service are its nodes.
+        let slot = (task.slot, (task.slot == 0).then(|| task.node_id.clone()));
+        if task::is_terminal(task) {
+            let exit = (task::status_time_key(task), TaskFacts::longest_run(task));
+            let latest = last_exits.entry(slot).or_insert(exit);
+            *latest = exit.max(*latest);
+        } else if TaskFacts::failures(task).unwrap_or(0) >= CRASH_LOOP_FAILURES {
+            looping_slots.push(slot);
+        }
+    })?;
+
+    let mut longest_run = Duration::ZERO;
+    for slot in &looping_slots {
+        if let Some((_, run)) = last_exits.get(slot) {
+            longest_run = longest_run.max(*run);
+        }
+    }
+    Ok(longest_run
         .saturating_mul(2)
-        .clamp(RECOVERY_TIME_MIN, STABLE_AFTER)
+        .clamp(RECOVERY_TIME_MIN, STABLE_AFTER))
 }
