@@ -42,6 +42,12 @@ pub(super) fn describe(
         }
     }
 
+    let paths = abandoned_bind_sources(service_id, before, after)?;
+    if !paths.is_empty() {
+        plan.warnings
+            .push(format!("its files stay in {}", list(paths)));
+    }
+
     let targets = lost_anonymous_volumes(service_id, before, after)?;
     if !targets.is_empty() {
         plan.warnings.push(format!(
@@ -88,6 +94,29 @@ fn dropped_bind_sources(old: &TaskSpec, new: &TaskSpec) -> BTreeSet<String> {
         .filter(|mount| !kept.contains(Path::new(&mount.source)))
         .map(|mount| mount.source.clone())
         .collect()
+}
+
+/// Returns the host paths of a removed service to which no remaining service writes, as when a
+/// database gets both a new name and a new directory.
+fn abandoned_bind_sources(
+    service_id: &str,
+    before: &ReadTx,
+    after: &ReadTx,
+) -> Result<BTreeSet<String>, StoreError> {
+    let Some(old) = before.get::<Service>(service_id)? else {
+        return Ok(BTreeSet::new());
+    };
+    let mut paths = dropped_bind_sources(old.spec().task(), &TaskSpec::default());
+    if paths.is_empty() || after.get::<Service>(service_id)?.is_some() {
+        return Ok(BTreeSet::new());
+    }
+
+    for service in after.find::<Service>(By::All)? {
+        for mount in data_mounts(service.spec().task()) {
+            paths.retain(|path| Path::new(path) != Path::new(&mount.source));
+        }
+    }
+    Ok(paths)
 }
 
 /// Returns the targets of the anonymous volumes whose tasks no longer serve. Each new task gets an

@@ -353,8 +353,8 @@ impl Comparison<'_> {
         Readiness::at(time::now()).awaited_by(after, service, serving, /* is_covered */ true)
     }
 
-    /// Returns true if the deploy gives a service a new image that does not exist. An unchanged
-    /// image may be gone from its registry too, but the service's nodes have already pulled it.
+    /// Returns true if the deploy gives a service a new image that does not exist. An image that
+    /// is already in use may be gone from its registry too, but nodes have pulled it.
     fn gets_missing_image(&self, sent: &Service) -> Result<bool, StoreError> {
         let Some(image) = image_of(sent) else {
             return Ok(false);
@@ -364,9 +364,9 @@ impl Comparison<'_> {
             return Ok(false);
         }
 
-        let old = self.states.baseline.view.get::<Service>(&sent.id)?;
-        let old_image = old.as_deref().and_then(image_of);
-        Ok(!old_image.is_some_and(|old_image| is_same_image(&image, &old_image)))
+        let old_services = self.states.baseline.view.find::<Service>(By::All)?;
+        let mut old_images = old_services.iter().filter_map(|old| image_of(old));
+        Ok(!old_images.any(|old_image| is_same_image(&image, &old_image)))
     }
 
     /// Says why the spec that a client has sent is not rolled out, if it is not.
