@@ -27,9 +27,8 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
         let remedy = match error.kind() {
             ErrorKind::PermissionDenied => {
                 // Plain sudo drops the user's variables, so a plan would misread the stack file.
-                "set control-group in /etc/swarmd/swarmd.toml to one of your groups, such as \
-                 \"docker\", and run `sudo systemctl reload swarmd`; or use sudo -E, which keeps \
-                 the variables that a stack file needs"
+                "use sudo -E, which keeps the variables that a stack file needs; or, to give a \
+                 group such as docker full control, set control-group in swarmd's settings"
             }
             _ => "`systemctl status swarmd` shows whether this node is a running manager",
         };
