@@ -5,8 +5,9 @@
 //! caller is a copy. Only the original is then served, also after a reboot or a leadership change,
 //! until the copy has stopped calling: it would run the node's tasks again, on outdated volumes.
 //!
-//! For the Engine of a manager, the order of the calls does not matter. A copied manager refuses to
-//! start, so the Engine on the host of the running manager is always the original.
+//! A copied manager refuses to start, so the Engine on the host of the running manager is always the
+//! original. Its copy can get the node while the original is away, but loses the node as soon as the
+//! original calls.
 
 use std::fmt;
 use std::time::Duration;
