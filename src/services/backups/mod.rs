@@ -116,6 +116,11 @@ pub enum BackupFailure {
     PassphraseMissing(String),
     #[error("this manager has no state yet; try again after it has joined")]
     NoState,
+    #[error(
+        "cannot back up this manager's key file: {0}; the manager may not start again, so make sure \
+         that another manager has the cluster's state before you stop this one"
+    )]
+    KeyFile(String),
     /// The state of a stopped node is unreadable.
     #[error("cannot back up the state: {0}; `swarm-db verify` names the remedy")]
     Unusable(String),
@@ -756,6 +761,13 @@ impl Backups {
         if self.parts.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
+
+        // The manager runs on the keys in its memory, but a backup gets the file. If that is
+        // damaged, backups that nothing can decrypt would displace the intact ones.
+        if let Err(error) = self.parts.security.key_file().verify() {
+            return Err(BackupFailure::KeyFile(error.to_string()));
+        }
+
         let passphrase = self.passphrase(passphrase)?;
         let passphrase = passphrase.as_ref();
         let staging = self.staging();

@@ -763,6 +763,20 @@ fn oldest_scheduled_backups_make_room_for_a_new_one() {
 }
 
 #[test]
+fn damaged_key_file_is_not_backed_up() {
+    let node = Swarmd::start(&[]);
+    let backups = node.dir.path().join("backups");
+    std::fs::write(node.state_dir().join("certificates/swarm-node.key"), "").unwrap();
+
+    let output = node.ctl_output(&["backup", "create", "--dir", path_text(&backups)]);
+    assert_contains(
+        &output_text(&output),
+        "cannot back up this manager's key file",
+    );
+    assert!(!backups.exists());
+}
+
+#[test]
 fn backup_as_state_directory_names_the_restore_command() {
     let node = Swarmd::start(&[]);
     let backup = create_backup(&node, &node.dir.path().join("backups"));
