@@ -385,6 +385,10 @@ impl Backups {
         if !self.options().is_paired {
             return;
         }
+        // A backup of a diverged state must not replace the mirror.
+        if self.has_diverged() {
+            self.state.lock().unmirrored = None;
+        }
         let Some(backup) = self.state().unmirrored else {
             return;
         };
@@ -499,7 +503,7 @@ impl Backups {
 
             // Backups of a wrong state would displace the good ones. Both a rejoin and a forced
             // recovery start a new schedule.
-            if self.parts.member.status().health.diverged {
+            if self.has_diverged() {
                 tracing::warn!("scheduled backups stopped: state differs from the majority");
                 self.state.lock().next_unix_s = None;
                 return;
@@ -770,28 +774,45 @@ impl Backups {
 
         let passphrase = self.passphrase(passphrase)?;
         let passphrase = passphrase.as_ref();
-        let staging = self.staging();
-
-        let mut written = self.write_via_staging(&staging, directory, passphrase, observe);
-        self.remove_staging();
+        let written = self.write_once(directory, passphrase, observe);
         if self.options().directory.as_deref() != Some(directory) {
             return Ok(written?);
         }
 
-        // Retention runs only after a backup, so a disk that is full of backups would never get
-        // a new one.
-        if written.is_ok() {
-            self.state.lock().pruned_for_space = false;
-        } else if written.as_ref().is_err_and(BackupError::is_disk_full)
-            && !self
-                .prune_for_space(directory, passphrase, observe)?
-                .is_empty()
-        {
-            self.state.lock().pruned_for_space = true;
-            written = self.write_via_staging(&staging, directory, passphrase, observe);
-            self.remove_staging();
+        match written {
+            Ok(written) => {
+                self.state.lock().pruned_for_space = false;
+                Ok(written)
+            }
+            // Retention runs only after a backup, so a disk that is full of backups would never
+            // get a new one.
+            Err(error) if error.is_disk_full() => {
+                let pruned = self.prune_for_space(directory, passphrase, observe)?;
+                if pruned.is_empty() {
+                    return Err(error.into());
+                }
+                self.state.lock().pruned_for_space = true;
+                Ok(self.write_once(directory, passphrase, observe)?)
+            }
+            Err(error) => Err(error.into()),
         }
-        Ok(written?)
+    }
+
+    /// Makes one attempt at a backup, and removes its checkpoint. Blocks.
+    fn write_once(
+        &self,
+        directory: &Path,
+        passphrase: Option<&Passphrase>,
+        observe: backup::Observer<'_>,
+    ) -> Result<Backup, BackupError> {
+        let written = self.write_via_staging(&self.staging(), directory, passphrase, observe);
+        self.remove_staging();
+        written
+    }
+
+    /// Returns whether this manager's state is known to differ from that of the majority.
+    fn has_diverged(&self) -> bool {
+        self.parts.member.status().health.diverged
     }
 
     /// Removes old scheduled backups so that a new one fits, and returns their paths. Blocks.
@@ -801,12 +822,18 @@ impl Backups {
         passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Vec<PathBuf>, BackupError> {
+        // The earlier backups may be better than a diverged state, or than a restored one that the
+        // operator has not accepted yet.
+        if self.has_diverged() || self.is_paused() {
+            return Ok(Vec::new());
+        }
         // The disk may have been too full even to create the directory.
         if !directory.is_dir() {
             return Ok(Vec::new());
         }
+
         let db = self.parts.store.db();
-        let bytes = backup::missing_space(&db, self.parts.state_dir.path(), directory)?;
+        let bytes = backup::missing_space(&db, &self.parts.state_dir, directory)?;
 
         // No intact backup is given up for a corrupt database. The checkpoint will have these files.
         db.verify_tables()?;

@@ -9,6 +9,7 @@ use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{Content, RESERVE_BYTES, Writer, require_free, require_reserve};
 use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
+use super::mirror;
 use super::name::BackupName;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
@@ -18,7 +19,7 @@ use crate::storage::db::{
     ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, TableFile, active,
 };
 use crate::storage::dir::files;
-use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
+use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
 use crate::storage::membership::GroupMember;
 use crate::storage::store::summary;
 use crate::storage::tables::{Table, rows};
@@ -333,21 +334,26 @@ fn require_space(plan: &Plan<'_>, partial: &Path, needed: u64) -> Result<(), Bac
 
 /// Estimates how many bytes must be freed in `directory` for a backup of the live database `db`.
 /// Fails if that would not help, because the state directory is on another disk that is too full.
-pub(crate) fn missing_space(
-    db: &Db,
-    state_dir: &Path,
-    directory: &Path,
-) -> Result<u64, BackupError> {
+pub(crate) fn missing_space(db: &Db, dir: &StateDir, directory: &Path) -> Result<u64, BackupError> {
     let tables = db.table_files()?;
     let wal_bytes = files::total_file_bytes(db.path(), ".log");
     let table_bytes: u64 = tables.iter().map(|file| file.bytes).sum();
-    let mut needed = table_bytes + wal_bytes + METADATA_BYTES;
+    let backup_bytes = table_bytes + wal_bytes + METADATA_BYTES;
 
-    if device_of(state_dir)? == device_of(directory)? {
+    let device = device_of(directory)?;
+    let mut needed = backup_bytes;
+    if device_of(dir.path())? == device {
         // The checkpoint is on this disk too, and `drop_deleted_secrets` rewrites a part of it.
         needed += RESERVE_BYTES + object_bytes(&tables) + wal_bytes;
     } else {
-        require_reserve(state_dir, 0)?;
+        require_reserve(dir.path(), 0)?;
+    }
+
+    // The copy in Docker's directory is written once the checkpoint is gone.
+    if let Some(swarm_dir) = mirror::swarm_dir(dir)?
+        && device_of(&swarm_dir).is_ok_and(|other| other == device)
+    {
+        needed = needed.max(2 * backup_bytes + RESERVE_BYTES);
     }
 
     Ok(needed.saturating_sub(state_dir::free_bytes(directory)?))
