@@ -34,6 +34,7 @@ pub(super) mod view;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -152,6 +153,8 @@ pub struct Db {
     /// The failure of a WAL append. RocksDB answers a sync of that file with an error that hides
     /// the cause and stops all writes for good, so the database must be reopened.
     wal_error: OnceLock<DbError>,
+    /// True if a flush was put off for lack of space, so that the raft log may not cover the WAL.
+    flush_is_deferred: AtomicBool,
     /// The number of the last write batch. Locked during a write.
     last_batch: Mutex<u64>,
     /// The first corruption that a read has found.
@@ -378,6 +381,7 @@ impl Db {
             db,
             path: path.to_owned(),
             wal_error: OnceLock::new(),
+            flush_is_deferred: AtomicBool::new(false),
             last_batch: Mutex::new(0),
             corruption: OnceLock::new(),
             cache,
@@ -584,18 +588,37 @@ impl Db {
 
     /// Makes everything written so far durable in SST files, so that the raft log can drop it.
     ///
-    /// If the disk has no room for those files, the synced WAL has to suffice. A failed flush would
-    /// stop all writes, whereas compacting the raft log frees space.
+    /// If the disk has no room for those files, the WAL is only synced, and the flush is deferred.
+    /// A failed flush would stop all writes, whereas compacting the raft log frees space.
     pub fn flush_for_log_compaction(&self) -> Result<(), DbError> {
         self.sync_wal()?;
 
-        // A deleted WAL counts as empty, so the flush is never skipped in that case.
-        let wal_bytes = files::total_file_bytes(&self.path, ".log");
-        if let Err(error) = state_dir::require_free(&self.path, 2 * wal_bytes) {
-            tracing::warn!(%error, "skipping a flush of the database");
-            return Ok(());
+        if self.has_room_to_flush() {
+            return self.flush();
         }
-        self.flush()
+        tracing::warn!("deferring a flush of the database for lack of space");
+        self.flush_is_deferred.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Makes up for a deferred flush if there is room now. Call it every few seconds.
+    pub(crate) fn retry_deferred_flush(&self) {
+        if !self.flush_is_deferred.load(Ordering::Relaxed) || !self.has_room_to_flush() {
+            return;
+        }
+
+        self.flush_is_deferred.store(false, Ordering::Relaxed);
+        if let Err(error) = self.flush() {
+            tracing::warn!(%error, "cannot flush the database");
+            self.flush_is_deferred.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns false if the disk is known to be too full for a flush. A deleted WAL counts as
+    /// empty, so a flush is never deferred once the memtables are the only copy.
+    fn has_room_to_flush(&self) -> bool {
+        let wal_bytes = files::total_file_bytes(&self.path, ".log");
+        state_dir::free_bytes(&self.path).unwrap_or(u64::MAX) >= 2 * wal_bytes
     }
 
     /// Creates a checkpoint in the new directory `target`, using hard links where possible.
@@ -728,6 +751,7 @@ impl Drop for Db {
         {
             tracing::warn!(%error, "cannot sync database on close");
         }
+        self.retry_deferred_flush();
         self.db.cancel_all_background_work(true);
     }
 }

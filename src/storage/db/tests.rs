@@ -115,6 +115,25 @@ fn table_files_are_consistent_without_the_wal_after_an_automatic_flush() {
     );
 }
 
+#[test]
+fn deferred_flush_is_made_up_for_before_closing() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
+    put_in_all_families(&db, 0);
+    db.flush_is_deferred.store(true, Ordering::Relaxed);
+
+    for file in files::children(&path).unwrap() {
+        if file.extension() == Some("log".as_ref()) {
+            std::fs::remove_file(file).unwrap();
+        }
+    }
+    drop(db);
+
+    let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
+    assert_eq!(count_batches(db), 1);
+}
+
 /// Versions before 0.7 flushed the families separately.
 #[test]
 fn families_agree_or_open_fails_after_a_partial_flush() {

@@ -588,7 +588,7 @@ impl Store {
     }
 
     /// Writes everything that was applied so far to table files. Call it before the raft log drops
-    /// those entries.
+    /// those entries. On a full disk it only syncs them; see [`Db::flush_for_log_compaction`].
     pub fn flush(&self) -> Result<(), StoreError> {
         Ok(self.db().flush_for_log_compaction()?)
     }
