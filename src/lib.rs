@@ -13,7 +13,7 @@
 //! | Call a running manager | The messages and gRPC clients in [`api::types`] and [`api::admin`] |
 //!
 //! All other items are public only because the programs, tests and benchmarks are separate crates.
-//! They can change in any release. The library sets neither an allocator nor a logger.
+//! They can change in any version. The library sets neither an allocator nor a logger.
 //!
 //! # Use a store
 //!

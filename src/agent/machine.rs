@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(next(Accepted as i32, Accepted as i32), pause);
         assert_eq!(next(Assigned as i32, Assigned as i32), pause);
         assert_eq!(next(Preparing as i32, Preparing as i32), prepare);
-        // An unknown state from a future release.
+        // An unknown state from a future version.
         assert_eq!(next(Running as i32, 300), pause);
     }
 

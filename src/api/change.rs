@@ -21,7 +21,7 @@ pub enum ChangeKind {
     /// The replica count changes.
     Scale,
     /// Any other difference.
-    Release,
+    Revision,
 }
 
 impl ChangeKind {
@@ -31,7 +31,7 @@ impl ChangeKind {
         if old == new {
             ChangeKind::None
         } else if release(old) != release(new) {
-            ChangeKind::Release
+            ChangeKind::Revision
         } else if old.mode != new.mode {
             ChangeKind::Scale
         } else if old.task().force_update != new.task().force_update {
@@ -140,7 +140,7 @@ mod tests {
         let old = with_mounts(["/z", "/a"]);
         for (targets, kind) in [
             (["/a", "/z"], ChangeKind::None),
-            (["/a", "/b"], ChangeKind::Release),
+            (["/a", "/b"], ChangeKind::Revision),
         ] {
             let new = with_mounts(targets);
             assert_eq!(ChangeKind::of(&old, &new), kind);
@@ -160,7 +160,7 @@ mod tests {
             (spec("web:1", 1, 0, Some("a")), ChangeKind::Credentials),
             (spec("web:1", 1, 1, Some("a")), ChangeKind::Restart),
             (spec("web:1", 2, 1, Some("a")), ChangeKind::Scale),
-            (spec("web:2", 2, 1, Some("a")), ChangeKind::Release),
+            (spec("web:2", 2, 1, Some("a")), ChangeKind::Revision),
         ] {
             assert_eq!(ChangeKind::of(&old, &new), kind);
             assert_eq!(ChangeKind::of(&new, &old), kind);

@@ -47,8 +47,8 @@ pub(crate) mod validate;
 pub mod versions;
 pub mod warnings;
 
-/// The minor release to which this one can be downgraded in place.
-pub const PREVIOUS_RELEASE: &str = "0.6";
+/// The minor version to which this one can be downgraded in place.
+pub const PREVIOUS_VERSION: &str = "0.6";
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///

@@ -27,7 +27,7 @@ pub trait Record: Serialize + DeserializeOwned {
 pub enum CodecError {
     #[error(
         "the {kind} record has version {found}, this program reads version {supported}; use the \
-         release that wrote it"
+         version that wrote it"
     )]
     Version {
         kind: &'static str,

@@ -32,7 +32,7 @@ pub enum StoreError {
     #[error("{0}")]
     Rule(&'static str),
     /// A write would replace or disregard the named irreplaceable record.
-    #[error("cannot use {0}: it cannot be decoded; run the release that wrote it")]
+    #[error("cannot use {0}: it cannot be decoded; run the version that wrote it")]
     Undecodable(String),
     /// The transaction could not be replicated; the outcome may be unknown (see [`ProposeError`]).
     #[error(transparent)]

@@ -161,7 +161,7 @@ fn old_container_runs_until_the_new_one_exists() {
     assert_eq!(site.containers(), before);
 
     let earlier = format!(
-        "on an earlier release: app.1 ({})",
+        "on an earlier revision: app.1 ({})",
         site.registry.image("2")
     );
     for command in [
@@ -305,7 +305,7 @@ mod bench {
 
     use super::*;
 
-    /// The time for which a release that cannot run is watched.
+    /// The time for which a revision that cannot run is watched.
     const WATCH_TIME: Duration = Duration::from_secs(20);
 
     /// Returns the seconds between the end of the first container and the start of the second.

@@ -1,4 +1,4 @@
-//! Everyday use through the `docker` CLI: releases, redeployed stacks, logs and hand-written
+//! Everyday use through the `docker` CLI: rollouts, redeployed stacks, logs and hand-written
 //! requests. With `SWARM_TEST_REFERENCE=1` the tests run against a plain Engine manager instead;
 //! `docs/compatibility.md` lists those that it fails.
 

@@ -1,4 +1,4 @@
-//! Bad releases, expiring registry passwords and rotated secrets on a pair.
+//! Bad revisions, expiring registry passwords and rotated secrets on a pair.
 
 use std::process::Stdio;
 
@@ -178,7 +178,7 @@ fn container_of_a_database_is_replaced_instead_of_restarted(host: &Host) {
 }
 
 fn forced_update_of_a_bad_release_is_rolled_back(host: &Host) {
-    // A bad release neither becomes healthy nor fails until the file `fail` appears in it.
+    // A bad revision neither becomes healthy nor fails until the file `fail` appears in it.
     host.sh(
         "docker service create -d --no-resolve-image --name web $quick -e RELEASE=good \
              --update-order start-first --update-failure-action rollback \
@@ -277,7 +277,7 @@ fn pulls_use_the_newest_password(host: &Host) {
     let unreachable = host.sh(&format!("{wrong_login} 127.0.0.1:5001 2>&1"));
     assert_contains(&unreachable, "stored, but could not be checked");
 
-    // Neither kind of renewal restarts the task or is a release.
+    // Neither kind of renewal restarts the task or is a revision.
     let container = host.sh("live app");
     host.sh(
         "echo third | swarmctl registry login 127.0.0.1:5000 -u ada --password-stdin

@@ -1,4 +1,4 @@
-//! A backup that is restored onto running hosts, and a return to the previous release.
+//! A backup that is restored onto running hosts, and a return to the previous version.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -308,7 +308,7 @@ mod slow {
         assert_eq!([&first, &second, &third].map(web), before);
     }
 
-    /// The earlier release is the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
+    /// The earlier version is the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn previous_release_leads_with_this_state() {

@@ -218,7 +218,7 @@ fn start_first_services_take_turns(machine: &Machine) {
         "docker service inspect -f {{.UpdateStatus.Message}} $(docker service ls -q)";
     let memory: u64 = machine.sh("docker info -f {{.MemTotal}}").parse().unwrap();
     let reservation = memory / 4;
-    // A task of release 2 becomes healthy once the file `go` appears in it.
+    // A task of revision 2 becomes healthy once the file `go` appears in it.
     let stack = |release: u32| {
         let settings = format!(
             r#"image: "{IMAGE}", command: sleep 100000, stop_signal: KILL,

@@ -170,7 +170,7 @@ impl Shop {
         assert_eq!(Vec::from_iter(self.read("journal").lines()), self.journal);
     }
 
-    /// Returns the releases whose migrations the database has stored.
+    /// Returns the revisions whose migrations the database has stored.
     fn migrations(&self) -> Vec<String> {
         self.on_all(
             "for id in $(docker ps -q -f name=shop_db); do
@@ -195,7 +195,7 @@ impl Shop {
         );
     }
 
-    /// Deploys release 2, and calls `meanwhile` while its migration runs.
+    /// Deploys revision 2, and calls `meanwhile` while its migration runs.
     fn release_migrates_once(&mut self, meanwhile: fn(&mut Shop)) {
         let old = self.on_all(WEB_CONTAINERS);
         self.sh(&format!("touch busy; RELEASE=2 {DEPLOY} --detach"));
@@ -320,7 +320,7 @@ mod slow {
         // This is long enough to miss two scheduled times, and to announce that.
         shop.stop_and_start_keep_everything(Duration::from_secs(45));
         shop.failing_migration_keeps_the_old_release();
-        // The tasks of the old release must return, since the new one is still held.
+        // The tasks of the old revision must return, since the new one is still held.
         shop.power_cut_keeps_the_order();
     }
 }

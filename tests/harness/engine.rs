@@ -14,11 +14,11 @@ use tempfile::TempDir;
 /// Name of the image that [`Engine::start`] imports.
 pub const IMAGE: &str = "busybox-test:1";
 
-/// Environment variable naming a directory with the programs of another Engine release.
+/// Environment variable naming a directory with the programs of another Engine version.
 const ENGINE_DIR_VARIABLE: &str = "SWARM_TEST_ENGINE_DIR";
 
 thread_local! {
-    /// The same, for a test that needs a particular release.
+    /// The same, for a test that needs a particular version.
     static SELECTED_DIR: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }
 
@@ -42,7 +42,7 @@ fn release_dir() -> Option<PathBuf> {
     selected.or_else(|| std::env::var_os(ENGINE_DIR_VARIABLE).map(PathBuf::from))
 }
 
-/// Returns the `PATH` on which an Engine finds the containerd of its own release.
+/// Returns the `PATH` on which an Engine finds the containerd of its own version.
 fn search_path() -> OsString {
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     let dirs = release_dir().into_iter();

@@ -184,7 +184,7 @@ fn succeeds(script: &str) -> bool {
     output.is_ok_and(|output| output.status.success())
 }
 
-/// Like [`engine_available`], and selects the release of Debian sid. The Engines of Debian 12 and
+/// Like [`engine_available`], and selects the version of Debian sid. The Engines of Debian 12 and
 /// 13 cannot use CSI drivers, and the CLI of Debian 12 cannot wait for a stack.
 pub fn newest_engine_available() -> bool {
     engine_available() && require("the Engine of Debian sid", engine::select_newest())

@@ -167,7 +167,7 @@ fn blank_variables(env: &mut Value) {
     }
 }
 
-/// Removes the labels, such as a predecessor's error, that release 0.2 put on its containers.
+/// Removes the labels, such as a predecessor's error, that version 0.2 put on its containers.
 fn remove_internal_labels(labels: &mut Value) {
     if let Value::Object(labels) = labels {
         labels.retain(|key, _| !is_internal(key));

@@ -27,7 +27,7 @@ use crate::identity::tls::{self, SecurityConfig, SecurityError};
 
 /// Subdirectory of the state directory that holds the certificates and the node key.
 const CERTIFICATES_DIR: &str = "certificates";
-/// A CA key left by an early SwarmKit release or supplied by an operator.
+/// A CA key left by an early SwarmKit version or supplied by an operator.
 const ROOT_KEY_NAME: &str = "swarm-root-ca.key";
 /// The sealed CA key of a new cluster, kept until the cluster object is stored.
 const PENDING_ROOT_KEY_NAME: &str = ".swarm-root-ca.pending";

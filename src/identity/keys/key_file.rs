@@ -34,7 +34,7 @@ const KEY_NAME: &str = "swarm-node.key";
 const CERT_NAME: &str = "swarm-node.crt";
 /// The new certificate while the key and certificate are being replaced.
 const PENDING_CERT_NAME: &str = ".swarm-node.crt";
-/// A temporary key that early SwarmKit releases may have left.
+/// A temporary key that early SwarmKit versions may have left.
 const LEGACY_KEY_NAME: &str = ".swarm-node.key";
 
 const KEK_VERSION_HEADER: &str = "kek-version";

@@ -295,7 +295,7 @@ impl MembershipService {
             && let Some(obstacle) = self.nodes.obstacle(feature_level)
         {
             return Err(permanent_rejection(format!(
-                "cannot add a Docker Engine or an earlier release as a manager: {obstacle}"
+                "cannot add a Docker Engine or an earlier version as a manager: {obstacle}"
             )));
         }
 

@@ -353,7 +353,7 @@ impl Backups {
     }
 
     /// Writes the mirror whenever that was not possible right after the backup, as when the backup
-    /// was made before the Engine had joined, or by an earlier release.
+    /// was made before the Engine had joined, or by an earlier version.
     async fn catch_up_mirror(self: &Arc<Self>) {
         if !self.options().is_paired {
             return;

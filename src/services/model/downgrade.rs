@@ -1,6 +1,6 @@
-//! The state that the previous minor release would not honour.
+//! The state that the previous minor version would not honour.
 //!
-//! That release opens the data of this one, so going back needs no restore. But it skips the
+//! That version opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
 //! It also cannot fill in a variable that has `trim`.
 //!
@@ -15,14 +15,14 @@ use crate::services::model::restore;
 use crate::services::model::variables::Syntax;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// The labels of clusters, nodes and services that the previous release knows, without the prefix.
+/// The labels of clusters, nodes and services that the previous version knows, without the prefix.
 const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-task-retention \
     heartbeat-grace history-bytes history-retention history-secret-retention history-specs \
     immutable-stack-data max-replicas max-unavailable pull-first release-command release-of \
     restart-delay-max run-deadline schedule stopped update-deadline volume-affinity";
 
 /// Returns the reasons why a manager that knows nothing of restores must not join yet. As the leader,
-/// a Docker Engine or a release before 0.5 would delete containers or split the overlays.
+/// a Docker Engine or a version before 0.5 would delete containers or split the overlays.
 pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
     if restore::phase(view)? != RestorePhase::Running {

@@ -139,10 +139,10 @@ facts! {
     succession: Option<Succession<'a>> = "swarmmanager.replaces",
         Succession::decode, |it| it.as_ref().map(Succession::encode);
 
-    /// On a task that release 0.3 created for a move, the ID of the task that it replaces.
+    /// On a task that version 0.3 created for a move, the ID of the task that it replaces.
     moved_task: Option<Cow<'a, str>> = "swarmmanager.moved-task", borrow, display;
 
-    /// On a task that release 0.3 created for a move, the ID of the replaced task's node.
+    /// On a task that version 0.3 created for a move, the ID of the replaced task's node.
     moved_node: Option<Cow<'a, str>> = "swarmmanager.moved-node", borrow, display;
 
     /// The reason for which a manager stopped the task, as a code such as `update`.

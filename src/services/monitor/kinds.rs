@@ -50,7 +50,7 @@ pub(super) enum Kind {
     /// Warning. A demotion waits, because the remaining managers would have no quorum.
     #[strum(serialize = "manager_unhealthy")]
     DemotionDeferred,
-    /// Warning. Managers of one release have different values of `raft-tick`.
+    /// Warning. Managers of one version have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
     /// Warning. A leader has stepped down because it could not commit, and its large messages still
@@ -204,7 +204,7 @@ pub(super) enum Kind {
     /// service has not changed for 30 s.
     RestartsExhausted,
     /// Warning. An update is paused, or one of its tasks has waited long enough for a finding. Or a
-    /// replica runs an earlier release although the update has ended, or has made no progress for
+    /// replica runs an earlier revision although the update has ended, or has made no progress for
     /// ten minutes.
     UpdateBlocked,
     /// Warning. The last run of a [scheduled job](../stacks.md#scheduled-jobs) failed.

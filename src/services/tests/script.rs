@@ -32,7 +32,7 @@
 //! | `revert NAME` | rolls a service back through the Control API |
 //! | `release VOLUME [NODE]`, `replace OLD NEW` | releases a volume, or replaces a node |
 //! | `volume-rm VOLUME NODE` | reports that a volume was removed from a node |
-//! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as release 0.2 did |
+//! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as version 0.2 did |
 //! | `placed` | lists the nodes of the runnable tasks, or why they have none |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |

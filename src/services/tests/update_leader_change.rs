@@ -189,7 +189,7 @@ fn start_first_rollback_stays_within_limits() {
     .run_with_leader_change_at_every_step();
 }
 
-/// Changes the leader, and leaves the record of the rollout as another release or a fault might.
+/// Changes the leader, and leaves the record of the rollout as another version or a fault might.
 fn change_leader_with_record(world: &mut World, fault: &str) {
     world.stop();
     let mut row = world.get::<Resource>("web").expect("the record exists");
@@ -201,7 +201,7 @@ fn change_leader_with_record(world: &mut World, fault: &str) {
         rollout.spec_version -= 1;
         rollout.set_proof(RevisionState::Good);
     } else {
-        // Release 0.3 drops the field when it appends to the update history.
+        // Version 0.3 drops the field when it appends to the update history.
         stored.rollout = None;
     }
     *payload = prost::Message::encode_to_vec(&stored);
@@ -228,12 +228,12 @@ fn rollout_is_rebuilt_without_restarting_a_task() {
         });
         world.get::<Service>("web").expect("the service exists")
     };
-    // The release, the phase in which it ends, the tasks that it creates, and the last good image.
-    let releases = [
+    // The revision, the phase in which it ends, the tasks that it creates, and the last good image.
+    let revisions = [
         ("v2", Phase::Completed, REPLICAS, "v2"),
         ("fails", Phase::Paused, 1, "image"),
     ];
-    for (release, phase, created, last_good) in releases {
+    for (revision, phase, created, last_good) in revisions {
         for fault in ["dropped", "missing", "stale", "unreadable"] {
             for delay_ms in [0, 700, 60_000] {
                 let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
@@ -243,14 +243,14 @@ fn rollout_is_rebuilt_without_restarting_a_task() {
                     Some(Mode::Replicated(ReplicatedService { replicas }));
                 world.put(web);
                 world.advance(Duration::from_secs(10));
-                deploy(&world, release);
+                deploy(&world, revision);
                 if delay_ms > 0 {
                     world.advance(Duration::from_millis(delay_ms));
                 }
                 change_leader_with_record(&mut world, fault);
                 world.advance(Duration::from_secs(60));
 
-                let case = format!("{release}, {fault} after {delay_ms} ms\n{}", world.trace);
+                let case = format!("{revision}, {fault} after {delay_ms} ms\n{}", world.trace);
                 let web = world.get::<Service>("web").expect("the service exists");
                 assert_eq!(Phase::of(&web), phase, "{case}");
                 assert_eq!(world.names.len(), REPLICAS + created, "{case}");

@@ -26,8 +26,8 @@ pub enum BackupError {
         reason: String,
     },
     #[error(
-        "the backup {path} has format {found}{written_by}, this release reads format {supported}; \
-         restore it with the release that wrote it or a newer one"
+        "the backup {path} has format {found}{written_by}, this version reads format {supported}; \
+         restore it with the version that wrote it or a newer one"
     )]
     UnsupportedFormat {
         path: PathBuf,
@@ -37,8 +37,8 @@ pub enum BackupError {
         supported: u32,
     },
     #[error(
-        "the backup {path} was written by RocksDB {found}, but this release has \
-         {ROCKSDB_VERSION}; restore it with a newer release"
+        "the backup {path} was written by RocksDB {found}, but this version has \
+         {ROCKSDB_VERSION}; restore it with a newer version"
     )]
     NewerRocksDb { path: PathBuf, found: String },
     #[error("the backup {path} is encrypted; give its passphrase with --passphrase-file FILE")]

@@ -308,13 +308,13 @@ impl ManifestFile {
     }
 }
 
-/// Returns " (release X)" for an error message, or "". `rest` is `BACKUP` without its format line.
+/// Returns " (version X)" for an error message, or "". `rest` is `BACKUP` without its format line.
 fn describe_release(rest: &str) -> String {
     let body = rest.split_once('\n').map_or("", |(_, body)| body);
     let version = serde_json::from_str::<serde_json::Value>(body)
         .ok()
         .and_then(|value| Some(value["label"]["product_version"].as_str()?.to_owned()));
-    version.map_or_else(String::new, |version| format!(" (release {version})"))
+    version.map_or_else(String::new, |version| format!(" (version {version})"))
 }
 
 /// Checks that all paths are unique, normalized and under [`ALLOWED_PATHS`].
@@ -402,7 +402,7 @@ mod tests {
         let text = String::from_utf8(text).unwrap();
         let text = text.replace("format 1\n", "format 2\n");
         let error = parse(text.as_bytes()).err().unwrap().to_string();
-        for part in ["format 2", "release 1.2.3", "format 1"] {
+        for part in ["format 2", "version 1.2.3", "format 1"] {
             assert!(error.contains(part), "{part}: {error}");
         }
     }

@@ -489,7 +489,7 @@ impl<'a> SealedParts<'a> {
         match parts.format {
             FORMAT_UNCOMPRESSED | FORMAT_LZ4 => Ok(parts),
             format => Err(SealError::Format(format!(
-                "unknown format {format}: corrupt or written by a newer release"
+                "unknown format {format}: corrupt or written by a newer version"
             ))),
         }
     }

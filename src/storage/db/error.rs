@@ -42,8 +42,8 @@ pub enum DbError {
     #[error("the database file {path} is corrupt: {reason}")]
     CorruptTable { path: String, reason: String },
     #[error(
-        "the database {path} has layout {found}, this release knows layout {supported}; start the \
-         release that wrote it"
+        "the database {path} has layout {found}, this version knows layout {supported}; start the \
+         version that wrote it"
     )]
     UnsupportedVersion {
         path: String,

@@ -77,7 +77,7 @@ pub struct DbReport {
     pub path: String,
     /// The version of the database's row and index format.
     pub layout: u32,
-    /// The release that created the database.
+    /// The version that created the database.
     pub created_by: String,
     pub applied: u64,
     pub applied_term: u64,

@@ -160,7 +160,7 @@ impl<F: FileSystem> RaftLog<F> {
         let format: metadata::Format = self.required_record(key::FORMAT)?;
         if format.version != metadata::FORMAT_VERSION {
             let reason = format!(
-                "it has format {}, this release knows format {}: start the release that wrote it",
+                "it has format {}, this version knows format {}: start the version that wrote it",
                 format.version,
                 metadata::FORMAT_VERSION
             );

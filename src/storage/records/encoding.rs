@@ -58,7 +58,7 @@ fn descriptor(table: RecordTable) -> Option<MessageDescriptor> {
 pub fn decode_dynamic(object: &AnyObject) -> Option<Result<DynamicMessage, String>> {
     let row = Resource::from_any(object).filter(|row| is_reserved(&row.kind))?;
     let Some(message) = RecordTable::of(object).and_then(descriptor) else {
-        return Some(Err(format!("this release has no table {}", row.kind)));
+        return Some(Err(format!("this version has no table {}", row.kind)));
     };
     Some(DynamicMessage::decode(message, payload(row)).map_err(|error| error.to_string()))
 }

@@ -99,7 +99,7 @@ pub enum ValidationError {
     #[error("raft/FORMAT {0}")]
     Format(String),
     #[error(
-        "raft/FORMAT says format {found}, this release knows format {supported}; start the release \
+        "raft/FORMAT says format {found}, this version knows format {supported}; start the version \
          that wrote it"
     )]
     UnsupportedVersion { found: u32, supported: u32 },

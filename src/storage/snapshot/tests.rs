@@ -544,7 +544,7 @@ fn payloads(db: &Arc<Db>) -> Vec<(Vec<u8>, Vec<u8>)> {
     found
 }
 
-/// Appends unknown fields, as a newer release might write them.
+/// Appends unknown fields, as a newer version might write them.
 fn append_unknown_fields(message: &mut Vec<u8>) {
     encode_key(15_999, WireType::LengthDelimited, message);
     encode_varint(6, message);

@@ -1,4 +1,4 @@
-//! The tables of records: their stored form, their events, and records of other releases.
+//! The tables of records: their stored form, their events, and records of other versions.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::storage::{
 /// Field 99 with the value 7.
 const UNKNOWN: &[u8] = &[0x98, 0x06, 7];
 
-/// Asserts that this release would write the rows of a table, and its declaration, byte for byte as
+/// Asserts that this version would write the rows of a table, and its declaration, byte for byte as
 /// `view` has them. `id_of` derives an ID from a record and the object ID at the end of its row's
 /// ID. Returns the table once for each row.
 fn assert_same_bytes<R: Record>(
@@ -52,9 +52,9 @@ fn assert_same_bytes<R: Record>(
 #[test]
 fn records_of_earlier_releases_are_encoded_as_they_were() {
     let mut covered = BTreeSet::new();
-    for release in ["0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
+    for version in ["0.3.0", "0.4.0", "0.5.0", "0.6.0"] {
         let temp = tempfile::tempdir().unwrap();
-        let archive = format!("tests/data/release-{release}/manager.tar.gz");
+        let archive = format!("tests/data/release-{version}/manager.tar.gz");
         let mut tar = assert_cmd::Command::new("tar");
         tar.args(["--no-same-owner", "-xzf", &archive, "-C"]);
         tar.arg(temp.path()).arg("state").assert().success();
@@ -93,7 +93,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             VolumePin: |it, _| &it.service;
             VolumesWithOptions: |_, id| id;
         };
-        assert_eq!(rows.len() as u64, view.record_count(), "{release}");
+        assert_eq!(rows.len() as u64, view.record_count(), "{version}");
         assert!(!view.history_salt().unwrap().is_empty());
         covered.extend(rows);
     }

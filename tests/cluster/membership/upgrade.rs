@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;
 use swarm_manager::api::types::node_status::State;
 
-/// Releases, as `version:feature level`. A release raises the level when it adds a feature that all
+/// Versions, as `version:feature level`. A version raises the level when it adds a feature that all
 /// managers must support.
 const OLD_RELEASE: &str = "0.1.0:2";
 const NEW_RELEASE: &str = "0.2.0:3";
-/// The environment variable that makes a `swarmd` built with failpoints report another release.
+/// The environment variable that makes a `swarmd` built with failpoints report another version.
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
 /// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
 const AGREE_WITHIN: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ async fn view(group: &Group, index: usize) -> Option<View> {
     })
 }
 
-/// Waits until all managers agree on the leader and each member's release. Returns the active
+/// Waits until all managers agree on the leader and each member's version. Returns the active
 /// feature level and the elapsed time, and adds every observed level to `levels`.
 async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, Duration) {
     let started = Instant::now();
@@ -74,7 +74,7 @@ async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, 
 mod counted {
     use super::*;
 
-    /// Two managers run the new release and one the old, under load and with changing leaders.
+    /// Two managers run the new version and one the old, under load and with changing leaders.
     #[tokio::test(flavor = "multi_thread")]
     #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn oldest_release_limits_feature_level() {
@@ -185,7 +185,7 @@ mod slow {
             wait_ctl(&nodes[client], "service ls", "1/1");
             if previous.is_some() && leader == 0 {
                 let output = nodes[client].ctl_output(&["cluster", "check-downgrade"]);
-                let error = stdout(output).expect_err("the previous release can check nothing");
+                let error = stdout(output).expect_err("the previous version can check nothing");
                 assert!(error.contains("nothing was checked"), "{error}");
             } else {
                 wait_ctl(&nodes[client], "cluster check-downgrade", "can run");

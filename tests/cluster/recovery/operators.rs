@@ -445,7 +445,7 @@ fn restored_manager_that_crashes_before_the_pause_still_pauses() {
         node.kill();
     }
 
-    // A leader of release 0.4 would ignore the pause.
+    // A leader of version 0.4 would ignore the pause.
     node.start_and_wait_ready();
     let (address, token) = (node.remote(), node.token("manager"));
     let mut old = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);

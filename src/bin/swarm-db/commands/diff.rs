@@ -198,7 +198,7 @@ fn to_row(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::
             let mut row = make_row("changed", new);
             row.fields = changed_fields(old, new, show_secrets)?;
             if row.fields.is_empty() {
-                row.reason = Some("fields that this release does not know".into());
+                row.reason = Some("fields that this version does not know".into());
             }
             row
         }

@@ -11,7 +11,7 @@ use swarm_manager::storage::inspect::check::{FaultKind, Report};
 use swarm_manager::storage::{AnyObject, StoreError, Table, records};
 
 /// Checks the indexes, the records and the labels of tasks. The store itself checks only the
-/// indexes, because data from a later release must not fail a backup or a salvage.
+/// indexes, because data from a later version must not fail a backup or a salvage.
 pub fn check(inspection: &Inspection) -> Result<Report, StoreError> {
     let mut report = inspection.check()?;
 

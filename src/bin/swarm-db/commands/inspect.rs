@@ -411,7 +411,7 @@ fn db_summary(db: &DbReport, state_dir: &str) -> Vec<(&'static str, String)> {
     let path = Path::new(&db.path);
     let path = path.strip_prefix(state_dir).unwrap_or(path).display();
     let database = format!(
-        "{path}, layout {}, created by release {}, {} bytes",
+        "{path}, layout {}, created by version {}, {} bytes",
         db.layout, db.created_by, db.bytes
     );
     let mut fields = vec![("Applied", applied), ("Database", database)];

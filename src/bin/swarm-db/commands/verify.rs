@@ -37,7 +37,7 @@ const ADVICE_NO_DATA_LOST: &str =
 pub struct Args {
     #[command(flatten)]
     read: ReadArgs,
-    /// Also check the indexes against the objects, and that this release can decode all records
+    /// Also check the indexes against the objects, and that this version can decode all records
     #[arg(long)]
     index: bool,
 }

@@ -65,7 +65,7 @@ pub enum Command {
     Resume(restore::Args),
     /// Delete the stopped containers that a restored backup lacked, with their anonymous volumes
     RemovePlaceholders(restore::Args),
-    /// List what the previous minor release would not honour, and fail if there is any
+    /// List what the previous minor version would not honour, and fail if there is any
     CheckDowngrade,
     /// Fail if the cluster has no quorum without this manager
     #[command(hide = true)]

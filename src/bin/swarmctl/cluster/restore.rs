@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 
 use crate::context::{Context, RESPONSE_BYTES_MAX};
 use crate::prompt::ask;
-use swarm_manager::api::PREVIOUS_RELEASE;
+use swarm_manager::api::PREVIOUS_VERSION;
 use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::*;
 use swarm_manager::cli::output::{print_line, print_text, print_text_or_message, sanitize};
@@ -177,15 +177,15 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
     // An operator may turn back in the middle of an upgrade. A leader of the previous version would
     // then check a downgrade to the version before that.
     ensure!(
-        response.release == PREVIOUS_RELEASE,
-        "cannot check a downgrade to {PREVIOUS_RELEASE}: the leader runs another release than this \
+        response.release == PREVIOUS_VERSION,
+        "cannot check a downgrade to {PREVIOUS_VERSION}: the leader runs another version than this \
          swarmctl, so nothing was checked; run `systemctl restart swarmd` on the leader until a \
-         manager of this release leads, and try again"
+         manager of this version leads, and try again"
     );
 
     let release = &response.release;
     if response.obstacles.is_empty() {
-        let text = format!("Release {release} can run this cluster.\n");
+        let text = format!("Version {release} can run this cluster.\n");
         return print_text_or_message(context.format, &text, &response);
     }
     let text: String = response
@@ -194,7 +194,7 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
         .map(|obstacle| sanitize(obstacle) + "\n")
         .collect();
     print_text_or_message(context.format, &text, &response)?;
-    bail!("release {release} would not honour all of this cluster's state")
+    bail!("version {release} would not honour all of this cluster's state")
 }
 
 /// Warns if the cluster is paused, which the explanation of a single service or task does not say.

@@ -139,7 +139,7 @@ impl Session {
                 responses: response.into_inner(),
             }),
             Err(status) if status.code() == Code::Unimplemented => {
-                bail!("cannot make a plan: this manager runs an older release; upgrade it first")
+                bail!("cannot make a plan: this manager runs an older version; upgrade it first")
             }
             Err(status) => Err(status.into()),
         }

@@ -44,7 +44,7 @@ const PULL_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The cause of a replica whose service can give it no other task.
 pub(crate) const NO_SUCCESSOR: &str =
-    "its restart policy or an unfinished release allows no replacement";
+    "its restart policy or an unfinished rollout allows no replacement";
 
 /// Returns the oldest live task of each replica on a node, ordered by service name and slot. Global
 /// tasks and the tasks of jobs are no replicas.

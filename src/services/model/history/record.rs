@@ -257,14 +257,14 @@ fn service_verb(old: &Service, new: &Service) -> Verb {
         ChangeKind::None | ChangeKind::Credentials => Verb::Renew,
         ChangeKind::Stop if Workload::of(new).goal == Goal::Stopped => Verb::Stop,
         ChangeKind::Stop => Verb::Start,
-        ChangeKind::Restart | ChangeKind::Scale | ChangeKind::Release
+        ChangeKind::Restart | ChangeKind::Scale | ChangeKind::Revision
             if Phase::of(new) == Phase::RollingBack =>
         {
             Verb::Rollback
         }
         ChangeKind::Restart => Verb::Force,
         ChangeKind::Scale => Verb::Scale,
-        ChangeKind::Release => Verb::Update,
+        ChangeKind::Revision => Verb::Update,
     }
 }
 

@@ -15,7 +15,7 @@ use crate::storage::{By, Source, StoreError};
 const NAMED_REPLICAS_MAX: usize = 3;
 
 /// A non-empty list of the replicas that run an earlier revision. `Display` gives, for example,
-/// "on an earlier release: web.2 (shop:1)".
+/// "on an earlier revision: web.2 (shop:1)".
 #[derive(Default)]
 pub(crate) struct EarlierReplicas {
     count: usize,
@@ -73,7 +73,7 @@ impl EarlierReplicas {
 impl fmt::Display for EarlierReplicas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.names.iter().map(String::as_str).collect();
-        write!(f, "on an earlier release: {}", names.join(", "))?;
+        write!(f, "on an earlier revision: {}", names.join(", "))?;
         match self.count - names.len() {
             0 => Ok(()),
             others => write!(f, " and {others} more"),

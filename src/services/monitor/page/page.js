@@ -145,7 +145,7 @@ function renderService(service) {
     const progress = el('span', 'muted', `${rollout.updated} of ${desired}`);
     status.push(el('div', '', badge(ROLLOUTS[rollout.state]), bar, progress));
   }
-  if (service.earlier) status.push(badge(['warning', 'earlier release']), note(service.earlier));
+  if (service.earlier) status.push(badge(['warning', 'earlier revision']), note(service.earlier));
   for (const { count, text, style } of waits) {
     status.push(badge([style, `${count} waiting`]), note(text));
   }

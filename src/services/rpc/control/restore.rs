@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status};
 
 use super::node::awaited_volumes;
 use super::{ControlError, ControlResult, ControlService};
-use crate::api::PREVIOUS_RELEASE;
+use crate::api::PREVIOUS_VERSION;
 use crate::api::admin::restore_server::Restore;
 use crate::api::admin::*;
 use crate::api::naming::node_display_name;
@@ -103,7 +103,7 @@ impl Restore for ControlService {
         let response = self.list(|view| {
             let lookup_users = Syntax::Lookup.users(view)?;
             Ok(CheckDowngradeResponse {
-                release: PREVIOUS_RELEASE.to_owned(),
+                release: PREVIOUS_VERSION.to_owned(),
                 obstacles: downgrade::obstacles(view)?,
                 services_with_lookups: lookup_users.into_iter().collect(),
             })

@@ -50,12 +50,12 @@ pub(super) fn explain(
             && let Some(name) = revoked_secret(context.view, last.spec(), service.spec())?
         {
             explanation.unfilled_reason +=
-                &format!(", because the earlier release needs the removed secret {name}");
+                &format!(", because the earlier revision needs the removed secret {name}");
         } else if let Some(last) = &scan.ended
             && let Some(id) = removed_network(context.view, &last.spec().networks)?
         {
             explanation.unfilled_reason +=
-                &format!(", because the earlier release needs the removed network {id}");
+                &format!(", because the earlier revision needs the removed network {id}");
         }
     } else if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());

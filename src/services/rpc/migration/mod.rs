@@ -55,7 +55,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(90);
 const NAMES_MAX: usize = 10;
 
 /// The `Migration` gRPC service. It is also a leader service: if any manager is an Engine, it logs
-/// the stored protobuf fields that this release does not know, before an update can drop them.
+/// the stored protobuf fields that this version does not know, before an update can drop them.
 #[derive(Clone)]
 pub(crate) struct MigrationService {
     pub dispatcher: Dispatcher,

@@ -1,7 +1,7 @@
 //! Rejection of writes that use fields of a newer Docker Engine.
 //!
 //! An Engine manager forwards its clients' writes to the leader's remote port. Decoding would drop
-//! the fields that this release does not know, and the write would succeed without them.
+//! the fields that this version does not know, and the write would succeed without them.
 
 use axum::extract::Request;
 use axum::middleware::{self, Next};

@@ -1,7 +1,7 @@
 //! Steps of the leader's wall clock. The hosts keep the right time.
 //!
 //! A step may cut short a period that is in progress, such as a restart delay or a monitor period,
-//! and that can decide much later which release a rollback returns to. After a step in a busy
+//! and that can decide much later which revision a rollback returns to. After a step in a busy
 //! cluster, the rules that depend on periods are therefore no longer checked. After a step in a
 //! cluster at rest, every rule still holds, although all stored times are now wrong.
 

@@ -94,7 +94,7 @@ enum Rule {
     ReportsDrain,
     /// No task is stopped on purpose while the other replicas have used up the disruption budget.
     KeepsQuorum,
-    /// An automatic rollback never targets a release that has failed.
+    /// An automatic rollback never targets a revision that has failed.
     RollsBackToWhatWorked,
     /// An update ends or names what blocks it, and no update or run outlasts its deadline.
     EndsOrSaysWhy,

@@ -52,7 +52,7 @@ const SETTINGS: &str = "{|stack=app} {||stop=4s|stop=20s} {|||cpus=1} {|||delay=
 const ROLLOUT_SETTINGS: &str = "monitor=5s {|||start=8s} {||order=start-first} \
     {|failure=rollback|failure=continue} {||parallelism=0|parallelism=2}";
 
-/// The settings with which a good release can fail, or a service stay below its scale.
+/// The settings with which a good revision can fail, or a service stay below its scale.
 const LIMITS: &str = "{|||update-deadline=15s} {||||attempts=1} {|||||pull-first=false}";
 
 /// The kinds of event. Within one, `$service` and `$node` keep their values. Commands after `then`
@@ -765,7 +765,7 @@ mod counted {
     }
 
     /// Tasks that have outlasted the monitor period, and their replacements, fail at random while
-    /// leaders change. The release is good, so it completes.
+    /// leaders change. The revision is good, so it completes.
     #[test]
     fn late_failures_never_fail_an_update() {
         // The monitor period is raised to one second more than the delay.

@@ -42,7 +42,7 @@
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
 //! | `prune`, `no-registry`, `registry NODE...` | deletes prepared containers; makes pulls fail, or work |
-//! | `break SERVICE IMAGE` | makes new containers of that release crash |
+//! | `break SERVICE IMAGE` | makes new containers of that revision crash |
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |

@@ -6,7 +6,7 @@
 //! | `volume activate`, `pause`, `drain NAME` | sets its availability |
 //! | `volume remove`, `force-remove NAME` | as in `docker volume rm` |
 //! | `volume fault CALL FAULT` | sets the behaviour of a kind of call; see [`super::disks`] |
-//! | `volume left-staged NAME NODE` | leaves a mount there, as a leader of release 0.3 did |
+//! | `volume left-staged NAME NODE` | leaves a mount there, as a leader of version 0.3 did |
 //! | `volume ls` | prints the publish statuses, and the attachments of the disks |
 //! | `volume calls` | prints the calls since the last time |
 //! | `volume clean-up` | removes all services and volumes, and checks that no disk is left |

@@ -234,9 +234,9 @@ mod counted {
                 Err(error) => {
                     refused += 1;
                     let text = error.to_string();
-                    let is_other_release = text.contains("the release that wrote it");
+                    let is_other_version = text.contains("the version that wrote it");
                     assert!(
-                        error.kind() == FailureKind::Corruption || is_other_release,
+                        error.kind() == FailureKind::Corruption || is_other_version,
                         "{text}"
                     );
                     assert!(
@@ -278,9 +278,9 @@ mod counted {
                 }
                 Err(error) => {
                     let text = error.to_string();
-                    let is_other_release = text.contains("the release that wrote it");
+                    let is_other_version = text.contains("the version that wrote it");
                     assert!(
-                        error.kind() == FailureKind::Corruption || is_other_release,
+                        error.kind() == FailureKind::Corruption || is_other_version,
                         "{text}"
                     );
                     assert!(

@@ -183,10 +183,10 @@ fn unsupported_schema_is_rejected() {
     drop(create_member(temp.path(), 5));
     // The errors call schema versions layouts.
     for (version, expected) in [
-        (2, "has layout 2, this release knows layout 3"),
+        (2, "has layout 2, this version knows layout 3"),
         (
             4,
-            "has layout 4, this release knows layout 3; start the release that wrote it",
+            "has layout 4, this version knows layout 3; start the version that wrote it",
         ),
     ] {
         let path = temp.path().join("raft/db/1");

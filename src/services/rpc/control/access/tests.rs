@@ -579,7 +579,7 @@ async fn configured_ports_of_the_cluster_are_reserved() {
     );
 }
 
-/// The service is stored as an earlier release did, and the index is loaded only after its removal.
+/// The service is stored as an earlier version did, and the index is loaded only after its removal.
 #[tokio::test]
 async fn volume_with_options_is_remembered_beyond_its_service() {
     let mounting = |source: &str, options: &[&str]| {

@@ -162,7 +162,7 @@ pub(crate) fn update(
     // Check that the release command can share the volumes, except for scaling and rollbacks that
     // run no command: those must stay possible.
     let is_release =
-        || !change.rollback && ChangeKind::of(&old, service.spec()) == ChangeKind::Release;
+        || !change.rollback && ChangeKind::of(&old, service.spec()) == ChangeKind::Revision;
     let hold = Workload::of(&service).hold;
     if command(service.spec()).is_some() && (hold.is_some() || is_release()) {
         release::check_volumes(tx, &service)?;

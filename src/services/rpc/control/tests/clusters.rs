@@ -281,7 +281,7 @@ async fn key_rotations_do_not_outdate_a_version_but_other_updates_do() {
     rotate().await;
     assert_eq!(update(&read).await, CONFLICT);
 
-    // A leader of an earlier release writes the cluster without any record.
+    // A leader of an earlier version writes the cluster without any record.
     let read = stored();
     env.control
         .store

@@ -274,7 +274,7 @@ async fn rollback_to_a_removed_secret_is_rejected() {
         update(&env, request(&env, &id, use_secret("new"))).await,
         "OK"
     );
-    // As a Docker Engine or release 0.2 removes it.
+    // As a Docker Engine or version 0.2 removes it.
     let removal = env.store.update(|tx: &mut Tx| tx.delete::<Secret>("old"));
     removal.await.unwrap();
 
@@ -351,7 +351,7 @@ async fn removed_network_can_be_kept_but_not_added() {
                     create it again and retry";
     assert_eq!(env.try_create(spec.clone()).await, rejected);
 
-    // An earlier release may have stored a service without its network.
+    // An earlier version may have stored a service without its network.
     put_network(&env, "removed").await;
     let id = env.create(spec.clone()).await.id;
     let delete = |tx: &mut crate::storage::Tx| tx.delete::<Network>("removed");

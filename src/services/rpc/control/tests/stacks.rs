@@ -392,7 +392,7 @@ async fn budget_is_refused_where_it_cannot_work() {
         let status = env.try_create(ServiceSpec { mode, ..spec("1") }).await;
         assert!(status.contains(expected), "{status}");
     }
-    for (feature_level, expected) in [(3, "runs an older release"), (4, "OK")] {
+    for (feature_level, expected) in [(3, "runs an older version"), (4, "OK")] {
         let mut peer = member(2, "n2", true);
         peer.capabilities = Some(Arc::new(crate::api::admin::CapabilitiesResponse {
             feature_level,
@@ -417,7 +417,7 @@ async fn pull_first_is_refused_where_it_cannot_work() {
         })
         .await;
     assert!(status.contains("on a job"), "{status}");
-    for (feature_level, expected) in [(4, "runs an older release"), (5, "OK")] {
+    for (feature_level, expected) in [(4, "runs an older version"), (5, "OK")] {
         let mut peer = member(2, "n2", true);
         peer.capabilities = Some(Arc::new(crate::api::admin::CapabilitiesResponse {
             feature_level,

@@ -291,7 +291,7 @@ async fn lookups_and_older_managers_exclude_each_other() {
     env.put([stack_secret("good", b"hunter2")]).await;
     let may_join = |level: u32| admission::Nodes::obstacle(&env.control, level).is_none();
     assert_eq!([0, 4, 5].map(may_join), [true, true, true]);
-    for (feature_level, expected) in [(0, "is a Docker Engine"), (4, "older release"), (5, "OK")] {
+    for (feature_level, expected) in [(0, "is a Docker Engine"), (4, "older version"), (5, "OK")] {
         let mut peer = member(2, "n2", true);
         peer.engine = feature_level == 0;
         peer.capabilities = Some(Arc::new(CapabilitiesResponse {
@@ -361,7 +361,7 @@ async fn trim_and_managers_of_version_0_6_exclude_each_other() {
     let id = env.create(with_variable("web", "good", PASSWORD)).await.id;
 
     for (feature_level, variable, expected, obstacle_count) in
-        [(5, TRIMMED, "older release", 0), (6, TRIMMED, "OK", 1)]
+        [(5, TRIMMED, "older version", 0), (6, TRIMMED, "OK", 1)]
     {
         let mut peer = member(2, "n2", true);
         peer.capabilities = Some(Arc::new(CapabilitiesResponse {

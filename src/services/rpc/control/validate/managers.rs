@@ -67,7 +67,7 @@ fn check_level(tx: &Tx, group: &dyn Group, level_min: u32, operation: &str) -> C
         let obstacle = if member.engine || is_docker_engine(&node) {
             "is a Docker Engine; finish the migration first"
         } else if level.is_some_and(|level| level < level_min) {
-            "runs an older release; upgrade all managers first"
+            "runs an older version; upgrade all managers first"
         } else {
             continue;
         };

@@ -28,7 +28,7 @@ fn key(service_id: &str, version: Option<Version>) -> Key {
     (service_id.to_owned(), version.unwrap_or_default().index)
 }
 
-/// A task template and its command, if it has one. Scaling, for example, continues a release.
+/// A task template and its command, if it has one. Scaling, for example, continues a revision.
 struct Release {
     service: Arc<Service>,
     /// The tasks in which the command has started.

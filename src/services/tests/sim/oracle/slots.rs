@@ -290,7 +290,7 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
 }
 
 /// Returns true if the slot of a task must stay filled while its service is held. It need not if
-/// the task is from a former release, or if the hold began during a stop, as for an offline
+/// the task is from a former revision, or if the hold began during a stop, as for an offline
 /// migration.
 fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
     let version = task.spec_version.unwrap_or_default().index;
