@@ -30,7 +30,7 @@ impl ChangeKind {
         let credentials = |spec| &TaskSpec::container(spec).pull_options().registry_auth;
         if old == new {
             ChangeKind::None
-        } else if release(old) != release(new) {
+        } else if revision(old) != revision(new) {
             ChangeKind::Revision
         } else if old.mode != new.mode {
             ChangeKind::Scale
@@ -53,7 +53,7 @@ impl ChangeKind {
 
 /// Returns a spec without its replica count, force counter, stopped state and registry credentials.
 /// Two specs that still differ are different revisions.
-pub(crate) fn release(spec: &ServiceSpec) -> ServiceSpec {
+pub(crate) fn revision(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     rescale(&mut spec, 0, 0);
     stack::set_stopped(&mut spec, false);

@@ -350,7 +350,8 @@ impl Comparison<'_> {
         };
         // A restart gives up waiting after a while, but a task whose predecessor still serves never
         // does. Asking as such a task therefore finds the dependency however much time has passed.
-        Readiness::at(time::now()).awaited_by(after, service, serving, /* is_covered */ true)
+        Readiness::at(time::now())
+            .awaited_by(after, service, serving, /* old_can_serve */ true)
     }
 
     /// Returns true if the deploy gives a service a new image that does not exist. An image that

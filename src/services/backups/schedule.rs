@@ -48,11 +48,11 @@ impl Budget {
     /// Spends one backup, unless none is left.
     pub(super) fn try_spend(&mut self, now: Instant) -> bool {
         let full_at = self.full_at.unwrap_or(now).max(now) + REFILL;
-        let is_covered = full_at <= now + BURST * REFILL;
-        if is_covered {
+        let has_token = full_at <= now + BURST * REFILL;
+        if has_token {
             self.full_at = Some(full_at);
         }
-        is_covered
+        has_token
     }
 }
 

@@ -18,7 +18,7 @@ use crate::services::leader::{LeaderService, Ready, Serving, Term, TermEnd, run_
 use crate::services::model::restore;
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::{records, stored};
-use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::volumes::maintenance;
 use crate::storage::{
     By, Interest, ReadTx, RecordTable, RecvError, Source as _, Store, StoreError, Tx,
@@ -142,7 +142,7 @@ async fn finish(store: &Store) -> Result<(), StoreError> {
     .await?;
 
     update_in_batches(store, gone_tasks, "replace a restored task", |tx, id| {
-        dismiss(tx, id, Dismissal::Gone)
+        stop_task(tx, id, StopCause::Gone)
     })
     .await?;
     update_in_batches(
@@ -207,7 +207,7 @@ fn withdraw_if_stale(tx: &mut Tx, task_id: &str) -> Result<(), StoreError> {
     if is_wanted {
         return Ok(());
     }
-    dismiss(tx, task_id, Dismissal::Unwanted)
+    stop_task(tx, task_id, StopCause::Unwanted)
 }
 
 /// Waits until the phase of the restore meets a condition.

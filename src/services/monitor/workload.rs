@@ -134,7 +134,7 @@ impl ServiceFacts {
     ) -> Result<(), StoreError> {
         if let Some(mut wait) = waits.of_held(&self.service)? {
             if wait.is_for_command() {
-                wait.is_covered = self.progress.running >= self.expected_running();
+                wait.avoids_outage = self.progress.running >= self.expected_running();
                 let service = self.name().to_owned();
                 wait.remedies = vec![Remedy::Explain { service }];
             }

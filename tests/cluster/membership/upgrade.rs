@@ -10,8 +10,8 @@ use swarm_manager::api::types::node_status::State;
 
 /// Versions, as `version:feature level`. A version raises the level when it adds a feature that all
 /// managers must support.
-const OLD_RELEASE: &str = "0.1.0:2";
-const NEW_RELEASE: &str = "0.2.0:3";
+const OLD_VERSION: &str = "0.1.0:2";
+const NEW_VERSION: &str = "0.2.0:3";
 /// The environment variable that makes a `swarmd` built with failpoints report another version.
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
 /// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
@@ -79,7 +79,7 @@ mod counted {
     #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn oldest_release_limits_feature_level() {
         let mut group = Group::start(3).await;
-        for (index, release) in [OLD_RELEASE, NEW_RELEASE, NEW_RELEASE]
+        for (index, release) in [OLD_VERSION, NEW_VERSION, NEW_VERSION]
             .into_iter()
             .enumerate()
         {
@@ -94,9 +94,9 @@ mod counted {
         for _ in 0..rounds {
             let leader = group.wait_leader().await;
             let release = if leader == 0 {
-                OLD_RELEASE
+                OLD_VERSION
             } else {
-                NEW_RELEASE
+                NEW_VERSION
             };
             restart_as(&mut group, leader, release);
             let (_, elapsed) = wait_for_agreement(&group, &mut levels).await;
@@ -120,7 +120,7 @@ mod counted {
             assert!(line.contains(part), "{part}: {text}");
         }
 
-        restart_as(&mut group, 0, NEW_RELEASE);
+        restart_as(&mut group, 0, NEW_VERSION);
         let (active_level, _) = wait_for_agreement(&group, &mut levels).await;
         assert_eq!(active_level, 3);
         let text = group.nodes[1].ctl(&["cluster", "status"]);

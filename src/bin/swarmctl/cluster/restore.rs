@@ -183,9 +183,9 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
          manager of this version leads, and try again"
     );
 
-    let release = &response.release;
+    let version = &response.release;
     if response.obstacles.is_empty() {
-        let text = format!("Version {release} can run this cluster.\n");
+        let text = format!("Version {version} can run this cluster.\n");
         return print_text_or_message(context.format, &text, &response);
     }
     let text: String = response
@@ -194,7 +194,7 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
         .map(|obstacle| sanitize(obstacle) + "\n")
         .collect();
     print_text_or_message(context.format, &text, &response)?;
-    bail!("version {release} would not honour all of this cluster's state")
+    bail!("version {version} would not honour all of this cluster's state")
 }
 
 /// Warns if the cluster is paused, which the explanation of a single service or task does not say.

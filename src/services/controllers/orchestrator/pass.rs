@@ -19,7 +19,7 @@ use crate::services::leader::reconcile::{
 };
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::dependencies::Readiness;
-use crate::services::model::slot::{self, Dismissal, Input, Request, Slot, Step, dismiss};
+use crate::services::model::slot::{self, Input, Request, Slot, Step, StopCause, stop_task};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::wait::Cause;
 use crate::services::model::workload::iteration;
@@ -259,7 +259,7 @@ fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
 fn remove_with_service(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     match tx.get::<Task>(id)? {
         Some(task) if task::has_stopped(&task) => tx.delete::<Task>(id),
-        _ => dismiss(tx, id, Dismissal::ServiceRemoved),
+        _ => stop_task(tx, id, StopCause::ServiceRemoved),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::services::model::csi::owners;
 use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::rollout::is_in_progress;
 use crate::services::model::rollout::stored::delete_task;
-use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::tasks::slots::{self, Slots, is_suspended_slot, keeps_slot};
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
 use crate::services::model::workload::{Goal, Workload};
@@ -258,7 +258,7 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
         Some(task) if task::has_stopped(&task) && !task::has_failed(&task) => {
             delete_task(tx, &task)
         }
-        _ => dismiss(tx, id, Dismissal::ScaledDown),
+        _ => stop_task(tx, id, StopCause::ScaledDown),
     })
     .await?;
     Ok(())
@@ -282,7 +282,7 @@ async fn scale_down(
     let tasks = surplus.iter().filter_map(|slot| slots.occupied.get(slot));
     let ids: Vec<&String> = tasks.flatten().map(|task| &task.id).collect();
     update_items(batch, "remove a task", &ids, |tx, id| {
-        dismiss(tx, id, Dismissal::ScaledDown)
+        stop_task(tx, id, StopCause::ScaledDown)
     })
     .await?;
     Ok(())

@@ -221,7 +221,7 @@ fn evaluate(
     };
 
     // Read the tasks only if some outcome is pending.
-    let is_below_goal = state.is_unproven() && state < goal;
+    let is_below_goal = state.is_unconfirmed() && state < goal;
     let awaits_success = awaits_success_status(view, service);
     if !is_below_goal && !awaits_success && !is_paused(service) {
         return Ok((None, NextCheck::Never));
@@ -273,7 +273,7 @@ fn record(
             let change = StatusChange::Complete {
                 failures: 0,
                 has_failed: false,
-                is_proven: true,
+                is_confirmed: true,
             };
             return write_status(tx, checked, &change, now);
         }

@@ -99,7 +99,7 @@ struct Cost {
     is_avoided: bool,
     /// An earlier replacement was rejected, and this is not the node where the old task still
     /// works.
-    is_unproven: bool,
+    is_untested_node: bool,
     failures: Option<usize>,
     /// The task has preferred nodes, and this is not one of them.
     is_second_choice: bool,
@@ -230,7 +230,7 @@ impl State {
         for rank in self.nodes.ranked_after(None) {
             // A lower bound on the cost of this node and of all that follow.
             let least = Cost {
-                is_unproven: task.succession.is_retry(),
+                is_untested_node: task.succession.is_retry(),
                 spread: (Vec::new(), ranking.fewest_tasks),
                 load: rank.load,
                 ..Cost::default()
@@ -278,7 +278,7 @@ impl State {
                 .iter()
                 .any(|node_id| node_id.as_deref() == Some(id))
                 || (is_own && link.trigger == Trigger::Rebalance),
-            is_unproven: link.is_retry() && !is_own,
+            is_untested_node: link.is_retry() && !is_own,
             failures: inputs.faulty.get(&index).copied(),
             is_second_choice: !preferred.is_empty()
                 && preferred.iter().all(|node_id| node_id != id),

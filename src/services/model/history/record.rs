@@ -9,7 +9,7 @@ use super::row::{Part, Verb};
 use super::{PURGES, id_prefix, references, stack_of};
 use super::{Settings, is_confidential};
 use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
-use crate::api::change::{ChangeKind, has_same_mounts, release};
+use crate::api::change::{ChangeKind, has_same_mounts, revision};
 use crate::api::labels::STOPPED_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::pair;
@@ -511,7 +511,7 @@ pub(super) fn describe(
 
             record.replicas = replicas(service);
             record.force_update = spec.task().force_update;
-            record.spec_digest = sha256(&release(&spec).encode_to_vec())[..16].to_vec();
+            record.spec_digest = sha256(&revision(&spec).encode_to_vec())[..16].to_vec();
             encode!(Service, spec)
         }
         AnyObject::Secret(secret) if secret.internal => Vec::new(),

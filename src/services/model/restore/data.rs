@@ -16,7 +16,7 @@ const REPLICAS_MAX: u64 = 64;
 
 /// Returns the stateful replicas of a service that no node has reported as running. A service that
 /// is stopped or scaled to zero counts too, because it may be started later.
-pub(super) fn unproven(
+pub(super) fn unconfirmed(
     source: &impl Source,
     service: &Service,
 ) -> Result<Vec<Replica>, StoreError> {
@@ -50,7 +50,7 @@ pub(super) fn unproven(
     Ok(slots.into_iter().filter_map(replica).collect())
 }
 
-/// Makes the node of a pin in this transaction the home of the [`unproven`] replicas.
+/// Makes the node of a pin in this transaction the home of the [`unconfirmed`] replicas.
 ///
 /// An ordinary pin only permits a move, and a deploy without the constraint withdraws it. During a
 /// restore the pin says where the data already is, so that deploy must not lead back to an old copy.
@@ -60,7 +60,7 @@ pub(crate) fn apply_pin(tx: &mut Tx, service: &Service) -> Result<(), StoreError
         && pin.since == tx.stamp().version
         && !pin.node_id.is_empty()
     {
-        for replica in unproven(&*tx, service)? {
+        for replica in unconfirmed(&*tx, service)? {
             tasks::set_home(tx, service, &replica, &pin.node_id)?;
         }
     }

@@ -79,7 +79,7 @@ impl RestoreReport {
         }
         report.gone = gone_tasks(view)?;
         for service in view.find::<Service>(By::All)? {
-            let replicas = data::unproven(view, &service)?;
+            let replicas = data::unconfirmed(view, &service)?;
             if !replicas.is_empty() {
                 let start = report.describe_start(&homes, &service, &replicas);
                 report.starts.push(start);

@@ -117,7 +117,7 @@ impl Readiness {
         }
     }
 
-    /// Returns the dependency that keeps a prepared task from starting. `is_covered` means that the
+    /// Returns the dependency that keeps a prepared task from starting. `old_can_serve` means that the
     /// task belongs to an update, and that the old task can serve meanwhile. A release command has
     /// the dependencies of the service that it runs for.
     pub(crate) fn awaited_by(
@@ -125,7 +125,7 @@ impl Readiness {
         source: &impl Source,
         service: &Service,
         task: &Task,
-        is_covered: bool,
+        old_can_serve: bool,
     ) -> Result<Option<Awaited>, StoreError> {
         let owner = release::owner_of(source, service.spec().annotations())?;
         let service = owner.as_deref().unwrap_or(service);
@@ -138,7 +138,7 @@ impl Readiness {
             None
         } else if Phase::of(service).is_unfinished_rollback() {
             Some(Duration::ZERO)
-        } else if is_covered {
+        } else if old_can_serve {
             None
         } else {
             Some(remaining(
@@ -204,7 +204,8 @@ impl Readiness {
             }
 
             // The dependency may itself be waiting for another service.
-            let blocker = self.awaited_by(source, &service, &task, /* is_covered */ false)?;
+            let blocker =
+                self.awaited_by(source, &service, &task, /* old_can_serve */ false)?;
             Ok(blocker.is_none())
         })?;
 

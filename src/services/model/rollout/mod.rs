@@ -69,15 +69,15 @@ pub(crate) fn replace_spec(
             status::resume(service, now);
         }
     } else {
-        if old_state.is_unproven() {
+        if old_state.is_unconfirmed() {
             old_state = judge_outgoing_spec(tx, service, &spec, old_state, now)?;
         }
 
         // Keep monitoring the tasks of an unfinished rollout, even if the new spec replaces none.
-        let is_unfinished = old_state.is_unproven() || old.phase.is_unfinished_update();
+        let is_unfinished = old_state.is_unconfirmed() || old.phase.is_unfinished_update();
         status::reset(service, is_unfinished, now);
 
-        if !old_state.is_unproven() || service.previous_spec.is_none() {
+        if !old_state.is_unconfirmed() || service.previous_spec.is_none() {
             hold::keep_for_rollback(tx, service)?;
             service.previous_spec = service.spec.take();
             service.previous_spec_version = service.spec_version;
@@ -115,7 +115,7 @@ pub(crate) fn replace_spec(
     })
 }
 
-/// Decides whether the service's unproven spec counts as good, now that `next` is replacing it.
+/// Decides whether the service's unconfirmed spec counts as good, now that `next` is replacing it.
 /// `recorded` is the state that is stored for the spec.
 ///
 /// A revision that has served may have upgraded its data even within the monitor period, so a
@@ -234,7 +234,7 @@ pub(crate) fn write_status(
         hold::follow_rollback(tx, before, &mut service, now)?;
     }
     if let StatusChange::Complete {
-        is_proven: true, ..
+        is_confirmed: true, ..
     } = change
     {
         stored::set_revision_state(tx, &service, RevisionState::Good)?;

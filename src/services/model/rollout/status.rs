@@ -38,7 +38,7 @@ pub(crate) enum StatusChange {
         /// Whether every slot has failed, which `continue` or a failure ratio of 1 tolerates.
         has_failed: bool,
         /// Whether a task was seen to outlast the monitor period, and the failure ratio was kept.
-        is_proven: bool,
+        is_confirmed: bool,
     },
     /// Stop and wait for the user, because this task failed.
     Pause {

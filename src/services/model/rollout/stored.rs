@@ -19,7 +19,7 @@ use crate::storage::{Source, StoreError, Tx};
 impl RevisionState {
     /// Returns true if the current revision has yet to run successfully, so that the previous spec
     /// is still the last good one.
-    pub(crate) fn is_unproven(self) -> bool {
+    pub(crate) fn is_unconfirmed(self) -> bool {
         matches!(self, RevisionState::Untried | RevisionState::Tried)
     }
 }
@@ -37,7 +37,7 @@ pub(crate) fn revision_state(
 
     // A revision that waits for its release command must not become the rollback target, even if it
     // has the task template of a good revision.
-    if Workload::of(service).hold.is_some() && !state.is_unproven() {
+    if Workload::of(service).hold.is_some() && !state.is_unconfirmed() {
         return Ok(RevisionState::Untried);
     }
     if state != RevisionState::Unknown || task::is_job(service) {

@@ -137,7 +137,7 @@ fn order_last(new: &mut Task, slot: &Slot) {
 
 /// The reason to stop a task for good, and without regard to the other tasks of its slot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Dismissal {
+pub(crate) enum StopCause {
     ServiceRemoved,
     /// The task's slot no longer counts as a replica.
     ScaledDown,
@@ -156,21 +156,21 @@ pub(crate) enum Dismissal {
 }
 
 /// Stops the task with this ID, if it exists.
-pub(crate) fn dismiss(tx: &mut Tx, id: &str, dismissal: Dismissal) -> Result<(), StoreError> {
-    let (desired, reason) = match dismissal {
-        Dismissal::ServiceRemoved => (REMOVE, StopReason::ServiceRemoved),
-        Dismissal::ScaledDown => (REMOVE, StopReason::Scale),
-        Dismissal::TaskRemoved => (REMOVE, StopReason::TaskRemoved),
-        Dismissal::EarlierRun => (REMOVE, StopReason::NextIteration),
-        Dismissal::Deadline => (SHUTDOWN, StopReason::Deadline),
-        Dismissal::Cancelled => (SHUTDOWN, StopReason::Cancelled),
-        Dismissal::Unwanted => (SHUTDOWN, StopReason::Update),
-        Dismissal::Gone => (SHUTDOWN, StopReason::Terminated),
+pub(crate) fn stop_task(tx: &mut Tx, id: &str, cause: StopCause) -> Result<(), StoreError> {
+    let (desired, reason) = match cause {
+        StopCause::ServiceRemoved => (REMOVE, StopReason::ServiceRemoved),
+        StopCause::ScaledDown => (REMOVE, StopReason::Scale),
+        StopCause::TaskRemoved => (REMOVE, StopReason::TaskRemoved),
+        StopCause::EarlierRun => (REMOVE, StopReason::NextIteration),
+        StopCause::Deadline => (SHUTDOWN, StopReason::Deadline),
+        StopCause::Cancelled => (SHUTDOWN, StopReason::Cancelled),
+        StopCause::Unwanted => (SHUTDOWN, StopReason::Update),
+        StopCause::Gone => (SHUTDOWN, StopReason::Terminated),
     };
 
     // A task that is stopped after a restore has not failed: the lost cluster may have replaced it
     // in an update. Suspend the task, so that its slot is refilled whatever the restart policy.
-    let is_restored = matches!(dismissal, Dismissal::Unwanted | Dismissal::Gone);
+    let is_restored = matches!(cause, StopCause::Unwanted | StopCause::Gone);
     if let Some(task) = tx.get::<Task>(id)?
         && task.desired_state < desired
     {

@@ -96,7 +96,7 @@
 //! drops the start of a task whose volumes have been released.
 //!
 //! The orchestrators decide which slots a service has, and when the run of a job is over. They
-//! [`dismiss`] the tasks that are left without a purpose.
+//! [`stop_task`] the tasks that are left without a purpose.
 
 mod executor;
 mod next;
@@ -122,7 +122,7 @@ use super::workload::is_stale_iteration;
 use crate::api::task::{self, READY};
 use crate::api::types::{PortConfig, Service, Task};
 use crate::storage::{Source, StoreError};
-pub(crate) use executor::{Dismissal, advance, advance_task, dismiss, start_attachment};
+pub(crate) use executor::{StopCause, advance, advance_task, start_attachment, stop_task};
 pub(crate) use next::next;
 pub(crate) use replace::{Replacement, is_outdated};
 

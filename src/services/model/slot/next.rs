@@ -65,7 +65,7 @@ fn keep_budget(
     if let Some(new) = slot.runnable().find(|task| task.desired_state == READY)
         && let Some(replacement) = Replacement::of(source, slot, new)?
     {
-        let is_paused = replacement.is_covered() && blocks_replacement(&slot.service);
+        let is_paused = replacement.old_can_serve() && blocks_replacement(&slot.service);
         if input.request.is_for_placement() || is_paused {
             return replacement.withdraw(source).map(Step::Change);
         }
@@ -257,7 +257,8 @@ fn next_for_task(
     let state = State::of(task);
     if let State::Deferred | State::Prepared = state
         && let Some(wait) = start::precondition(source, slot, task, replacement.as_ref(), input)?
-        && (state == State::Prepared || replacement.as_ref().is_some_and(Replacement::is_covered))
+        && (state == State::Prepared
+            || replacement.as_ref().is_some_and(Replacement::old_can_serve))
     {
         return Ok(wait);
     }

@@ -206,7 +206,7 @@ impl<'a> Replacement<'a> {
 
     /// Returns true if this is an update, and the old task can keep serving for as long as it takes
     /// because its node is not drained.
-    pub(super) fn is_covered(&self) -> bool {
+    pub(super) fn old_can_serve(&self) -> bool {
         self.trigger == Trigger::Update && !self.is_off_drained_node()
     }
 
@@ -278,7 +278,7 @@ impl<'a> Replacement<'a> {
     pub(super) fn stop_first(&self, source: &impl Source) -> Result<Step, StoreError> {
         let mut awaited = predecessors::awaited(source, self.slot, self.new)?;
         awaited.retain(|other| !task::is_runnable(other));
-        let skips_preparation = self.is_covered() && stops_before_pull(&self.slot.service);
+        let skips_preparation = self.old_can_serve() && stops_before_pull(&self.slot.service);
         let is_due = skips_preparation || has_reached(source, self.new, READY)?;
         if !awaited.is_empty() || !is_due {
             awaited.extend([self.old, self.new].map(Arc::clone));
@@ -397,7 +397,7 @@ impl<'a> Replacement<'a> {
         };
         if network_ids.iter().all(has_address)
             && (self.trigger == Trigger::Drain
-                || (self.stops_first() && suits_a_node(source, self.new, old)?))
+                || (self.stops_first() && fits_any_node(source, self.new, old)?))
         {
             return self.make_room(source);
         }
@@ -500,11 +500,11 @@ fn blocks_claim(
 }
 
 /// Returns false if no node could take `new`, so that stopping `old` would leave the slot empty.
-fn suits_a_node(source: &impl Source, new: &Task, old: &Task) -> Result<bool, StoreError> {
+fn fits_any_node(source: &impl Source, new: &Task, old: &Task) -> Result<bool, StoreError> {
     let requirements = Requirements::of(new);
-    let suits = |node: &Arc<Node>| requirements.may_fit_on(node);
-    Ok(source.get::<Node>(&old.node_id)?.iter().any(suits)
-        || (new.node_id.is_empty() && source.find::<Node>(By::All)?.iter().any(suits)))
+    let fits = |node: &Arc<Node>| requirements.may_fit_on(node);
+    Ok(source.get::<Node>(&old.node_id)?.iter().any(fits)
+        || (new.node_id.is_empty() && source.find::<Node>(By::All)?.iter().any(fits)))
 }
 
 /// Stops a task that is being replaced, or is surplus in its slot.

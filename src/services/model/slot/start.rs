@@ -69,8 +69,8 @@ pub(super) fn precondition(
         return Ok(Some(Step::REST));
     };
 
-    let is_covered = replacement.is_some_and(Replacement::is_covered);
-    let awaited = readiness.awaited_by(source, &slot.service, task, is_covered)?;
+    let old_can_serve = replacement.is_some_and(Replacement::old_can_serve);
+    let awaited = readiness.awaited_by(source, &slot.service, task, old_can_serve)?;
     let Some(awaited) = awaited else {
         return Ok(None);
     };

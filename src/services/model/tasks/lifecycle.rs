@@ -241,7 +241,7 @@ mod tests {
     use crate::api::types::{
         Annotations, ClusterSpec, Driver, EndpointSpec, TaskDefaults, Version,
     };
-    use crate::services::model::slot::{Dismissal, dismiss};
+    use crate::services::model::slot::{StopCause, stop_task};
     use crate::services::testutil::objects;
     use crate::storage::testutil::TestStore;
 
@@ -377,9 +377,9 @@ mod tests {
                     });
                     assert!(matches!(bypass, Err(StoreError::Rule(_))));
                 }
-                dismiss(tx, "gone", Dismissal::ScaledDown)?;
-                dismiss(tx, "task", Dismissal::ScaledDown)?;
-                dismiss(tx, "task", Dismissal::Deadline)?;
+                stop_task(tx, "gone", StopCause::ScaledDown)?;
+                stop_task(tx, "task", StopCause::ScaledDown)?;
+                stop_task(tx, "task", StopCause::Deadline)?;
                 Ok(())
             })
             .await;

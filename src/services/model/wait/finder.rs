@@ -182,7 +182,7 @@ impl<'a> Waits<'a> {
             cause,
             remedies,
             age: self.elapsed(since),
-            is_covered: old.is_some() || is_tolerated,
+            avoids_outage: old.is_some() || is_tolerated,
             survey,
         }))
     }
@@ -213,12 +213,12 @@ impl<'a> Waits<'a> {
             task: Arc::clone(&task),
             cause,
             remedies: Vec::new(),
-            is_covered: false,
+            avoids_outage: false,
             survey: None,
         });
 
         let counts = self.view.task_counts_of_service(&service.id);
-        wait.is_covered = counts.sum(|_, state| state == task::RUNNING) > 0;
+        wait.avoids_outage = counts.sum(|_, state| state == task::RUNNING) > 0;
         Ok(Some(wait))
     }
 

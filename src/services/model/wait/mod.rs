@@ -213,7 +213,7 @@ pub(crate) struct Wait {
     pub age: Duration,
     /// Whether the wait causes no outage: the task's predecessor still serves, or the service has a
     /// disruption budget that allows for the missing replica.
-    pub is_covered: bool,
+    pub avoids_outage: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
     pub survey: Option<Survey>,
 }
@@ -258,7 +258,7 @@ impl Wait {
             }
             // A release command may take until its deadline, unless replicas are missing meanwhile.
             Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => {
-                (!self.is_covered).then_some(STEP_MAX)?
+                (!self.avoids_outage).then_some(STEP_MAX)?
             }
             Cause::Acceptance(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
@@ -276,7 +276,7 @@ impl Wait {
 
     /// Returns true if doctor should report the wait as critical.
     pub(crate) fn is_critical(&self) -> bool {
-        if self.is_covered {
+        if self.avoids_outage {
             return false;
         }
         match self.cause {

@@ -24,7 +24,7 @@ use crate::services::model::restore::{self, PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::may_have_dependencies;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::stored::delete_task;
-use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
@@ -81,7 +81,7 @@ impl ControlService {
                 // A task that may still be writing stays in the store until its node has stopped
                 // it, so that its replacement can wait for that.
                 if writes_to_mount(&task) && !has_stopped(&task) {
-                    dismiss(tx, id, Dismissal::TaskRemoved)?;
+                    stop_task(tx, id, StopCause::TaskRemoved)?;
                 } else {
                     delete_task(tx, &task)?;
                 }

@@ -190,7 +190,7 @@ struct Surroundings<'a> {
     mounts: &'a Mounts,
     addresses: &'a BTreeMap<String, String>,
     files: &'a BTreeMap<String, Vec<u8>>,
-    broken_releases: &'a BTreeSet<(String, String)>,
+    broken_revisions: &'a BTreeSet<(String, String)>,
     reachable_services: &'a BTreeSet<String>,
 }
 
@@ -293,7 +293,7 @@ impl Container {
     fn step(&mut self, images: &mut BTreeSet<String>, host: &Surroundings<'_>) {
         let task = self.task.clone();
         let spec = task.spec().container();
-        let mut broken = host.broken_releases.iter();
+        let mut broken = host.broken_revisions.iter();
         let program =
             if broken.any(|(name, image)| name == service_name(&task) && *image == spec.image) {
                 "crashes"
@@ -440,7 +440,7 @@ pub(super) struct Host {
     /// The `draft…` images that the registry has.
     pub pushed_images: BTreeSet<String>,
     /// The pairs of a service's name and an image that have begun to behave like `crashes`.
-    pub broken_releases: BTreeSet<(String, String)>,
+    pub broken_revisions: BTreeSet<(String, String)>,
     /// The services that have a healthy container on a host that is online. Only stories set this.
     pub reachable_services: BTreeSet<String>,
     /// The ports of processes that are not tasks.
@@ -481,7 +481,7 @@ impl Host {
             reaches_registry: true,
             reaches_manager: true,
             pushed_images: BTreeSet::new(),
-            broken_releases: BTreeSet::new(),
+            broken_revisions: BTreeSet::new(),
             reachable_services: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
             is_overloaded: false,
@@ -732,7 +732,7 @@ impl Host {
             mounts: &self.mounts,
             addresses: &self.addresses,
             files: &self.files,
-            broken_releases: &self.broken_releases,
+            broken_revisions: &self.broken_revisions,
             reachable_services: &self.reachable_services,
         };
         for container in &mut self.containers {

@@ -28,8 +28,8 @@ pub(super) async fn check(sim: &Simulation) {
     let (updates, runs) = {
         let oracle = &sim.model.lock().oracle;
         (
-            oracle.releases.updates(&oracle.facts),
-            oracle.releases.runs(&oracle.facts),
+            oracle.revisions.updates(&oracle.facts),
+            oracle.revisions.runs(&oracle.facts),
         )
     };
     let term_length = sim.managers.elected_at.elapsed();

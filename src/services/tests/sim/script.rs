@@ -261,7 +261,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "break" => {
             let release = (word(args)?.to_owned(), word(args)?.to_owned());
             for host in sim.model.lock().hosts.values_mut() {
-                host.broken_releases.insert(release.clone());
+                host.broken_revisions.insert(release.clone());
             }
         }
         "take-port" => {

@@ -26,7 +26,7 @@ use crate::services::leader::reconcile::{read, update_in_batches, update_item};
 use crate::services::model::facts::{StopKind, TaskFacts};
 use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::rollout::{is_in_progress, is_outdated};
-use crate::services::model::slot::{self, Dismissal, Input, Request, Slot, dismiss};
+use crate::services::model::slot::{self, Input, Request, Slot, StopCause, stop_task};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::lifecycle::{self, SlotKey, TaskFactory};
 use crate::services::model::tasks::slots::{self, keeps_slot};
@@ -151,7 +151,7 @@ impl ServiceMode for GlobalMode {
         })
         .await?;
         update_in_batches(store, plan.tasks_to_remove, "remove a task", |tx, id| {
-            dismiss(tx, id, Dismissal::EarlierRun)
+            stop_task(tx, id, StopCause::EarlierRun)
         })
         .await?;
         Ok(())

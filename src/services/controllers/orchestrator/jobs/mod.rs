@@ -29,7 +29,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Cluster, Node, ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::model::rollout::is_outdated;
-use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::workload::{Goal, Workload, iteration};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, Tx};
 
@@ -175,7 +175,7 @@ fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreErr
     };
 
     if !Workload::of(job).goal.has_tasks() {
-        return dismiss(tx, id, Dismissal::Deadline);
+        return stop_task(tx, id, StopCause::Deadline);
     }
 
     if !task::is_placed(&task) {
@@ -185,7 +185,7 @@ fn stop_if_unwanted(tx: &mut Tx, id: &str, job: &Service) -> Result<(), StoreErr
     // A disconnected node may have started the task without reporting that yet, so leave it alone.
     let node = tx.get::<Node>(&task.node_id)?;
     if node.is_some_and(|node| task::is_ready(&node)) {
-        dismiss(tx, id, Dismissal::Unwanted)?;
+        stop_task(tx, id, StopCause::Unwanted)?;
     }
     Ok(())
 }
@@ -212,7 +212,7 @@ async fn load_iteration(
         );
         let action = "remove a task of another iteration";
         update_in_batches(store, stale_task_ids, action, |tx, id| {
-            dismiss(tx, id, Dismissal::EarlierRun)
+            stop_task(tx, id, StopCause::EarlierRun)
         })
         .await?;
     }

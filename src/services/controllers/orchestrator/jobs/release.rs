@@ -22,7 +22,7 @@ use crate::services::model::release::{self, spec};
 use crate::services::model::rollout::dependencies::Readiness;
 use crate::services::model::rollout::status::{StatusChange, set_failed, set_idle};
 use crate::services::model::rollout::{self, status};
-use crate::services::model::slot::{Dismissal, dismiss};
+use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::workload::{Workload, iteration, last_run};
 use crate::storage::{StoreError, Tx};
 
@@ -192,7 +192,7 @@ fn late_start(
     } else if attempt.desired_state == task::READY
         && release::turn_holder(tx, job)?.is_none()
         && let Some(awaited) =
-            Readiness::at(now).awaited_by(tx, job, &attempt, /* is_covered */ true)?
+            Readiness::at(now).awaited_by(tx, job, &attempt, /* old_can_serve */ true)?
     {
         awaited.to_string()
     } else {
@@ -230,7 +230,7 @@ fn end_run(
 ) -> Result<(), StoreError> {
     for attempt in release::attempts(&*tx, job)? {
         if attempt.desired_state == task::READY {
-            dismiss(tx, &attempt.id, Dismissal::Cancelled)?;
+            stop_task(tx, &attempt.id, StopCause::Cancelled)?;
         }
     }
 

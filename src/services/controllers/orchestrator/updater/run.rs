@@ -717,7 +717,7 @@ impl Run {
             self.outcome = Some(StatusChange::Complete {
                 failures,
                 has_failed,
-                is_proven: self.monitor.slot_count() > failures && !self.exceeds_failure_ratio(),
+                is_confirmed: self.monitor.slot_count() > failures && !self.exceeds_failure_ratio(),
             });
         }
     }

@@ -238,7 +238,7 @@ fn has_nothing_to_undo(tx: &Tx, service: &Service) -> ControlResult<bool> {
     }
 
     // With the failure action `continue`, an update completes even if it has replaced no task.
-    let has_failed = rollout::stored::revision_state(tx, service)?.is_unproven()
+    let has_failed = rollout::stored::revision_state(tx, service)?.is_unconfirmed()
         && EarlierReplicas::read(tx, service)?.is_some();
     Ok(!has_failed)
 }

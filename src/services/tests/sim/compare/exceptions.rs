@@ -47,7 +47,7 @@ const EXCEPTIONS: &[Exception] = &[
     Exception {
         name: "returns-to-what-worked",
         measures: &[Measure::BelowScale, Measure::OldRelease],
-        holds: skips_unproven_release,
+        holds: skips_unconfirmed_revision,
     },
     Exception {
         name: "never-runs-twice",
@@ -141,8 +141,8 @@ impl<'a> Moment<'a> {
                     .keys()
                     .map(|&subject| Moment { subject, ..self }),
             );
-        } else if let Some(&release) = state.requested.get(self.subject)
-            && let Some(needed) = need_of(release)
+        } else if let Some(&revision) = state.requested.get(self.subject)
+            && let Some(needed) = need_of(revision)
             && !state.is_up(needed)
         {
             // A web server is down for the same reason as its database.
@@ -207,8 +207,8 @@ fn waits_for_data(moment: Moment<'_>) -> bool {
         recent.any(|pair| !pair[0].state.takes_tasks(home))
     };
     let lacks_image = |home: &str| {
-        let release = state.requested.get(moment.subject);
-        let builder = release.and_then(|it| builder_of(it, moment.ours.timeline));
+        let revision = state.requested.get(moment.subject);
+        let builder = revision.and_then(|it| builder_of(it, moment.ours.timeline));
         builder.is_some_and(|host| host != home)
     };
     let is_kept = homes.into_iter().any(|(slot, home)| {
@@ -225,11 +225,11 @@ fn waits_for_data(moment: Moment<'_>) -> bool {
             || fails_to_move(moment.subject, moment.docker.timeline))
 }
 
-/// Returns the host that has built the image of a release, which no other host then has.
-fn builder_of<'a>(release: &str, run: &'a Timeline) -> Option<&'a str> {
+/// Returns the host that has built the image of a revision, which no other host then has.
+fn builder_of<'a>(revision: &str, run: &'a Timeline) -> Option<&'a str> {
     let build = run
         .events(Kind::Command)
-        .find(|it| it.subject == "build" && it.details[0] == image_of(release))?;
+        .find(|it| it.subject == "build" && it.details[0] == image_of(revision))?;
     Some(build.details[1].as_str())
 }
 
@@ -279,7 +279,7 @@ fn lacks_address(moment: Moment<'_>) -> bool {
         state
             .containers
             .values()
-            .filter(|it| it.release.contains(TINY)),
+            .filter(|it| it.revision.contains(TINY)),
     );
     let asking = state
         .requested
@@ -299,8 +299,8 @@ fn lacks_address(moment: Moment<'_>) -> bool {
 }
 
 /// Returns true from a rollback until the next request, if an update had been superseded before it
-/// served. Docker returns to that update, which is only by luck the better release.
-fn skips_unproven_release(moment: Moment<'_>) -> bool {
+/// served. Docker returns to that update, which is only by luck the better revision.
+fn skips_unconfirmed_revision(moment: Moment<'_>) -> bool {
     let [requests, states, starts, ups] = [Kind::Asked, Kind::Service, Kind::Start, Kind::Up]
         .map(|kind| moment.events(moment.ours, kind));
     let Some(last_request) = requests.iter().rfind(|it| it.at <= moment.at) else {
@@ -314,17 +314,17 @@ fn skips_unproven_release(moment: Moment<'_>) -> bool {
     }
     let docker_starts = moment.events(moment.docker, Kind::Start);
     requests.windows(2).skip(1).any(|pair| {
-        let release = &pair[0].details[0];
+        let revision = &pair[0].details[0];
         let superseded_at = pair[1].at;
         let has_served = ups.iter().any(|up| {
             up.at + SETTLING_TIME.as_secs_f64() < superseded_at
                 && starts
                     .iter()
-                    .any(|it| it.subject == up.subject && it.details[1] == *release)
+                    .any(|it| it.subject == up.subject && it.details[1] == *revision)
         });
         superseded_at <= moment.at
             && !has_served
-            && docker_starts.iter().any(|it| it.details[1] == *release)
+            && docker_starts.iter().any(|it| it.details[1] == *revision)
     })
 }
 
@@ -369,7 +369,7 @@ fn waits_for_stop(moment: Moment<'_>) -> bool {
 ///
 /// If only one host has the image, that holds for as long as the service asks for it. If Docker has
 /// left a start-first task pending for lack of room, it holds while containers stop and start, or the
-/// new release fails, and only until the service has once served as requested.
+/// new revision fails, and only until the service has once served as requested.
 fn gets_further(moment: Moment<'_>) -> bool {
     let service = moment.subject;
     let Some(&requested) = moment.state().requested.get(service) else {
@@ -389,7 +389,7 @@ fn gets_further(moment: Moment<'_>) -> bool {
             .filter(|it| (time..=moment.at).contains(&it.start));
         periods.any(|period| {
             let mut serving = period.state.serving();
-            serving.retain(|it| it.service == service && period.state.has_requested_release(it));
+            serving.retain(|it| it.service == service && period.state.has_requested_revision(it));
             serving.len() >= period.state.scale(service)
         })
     };
@@ -435,7 +435,7 @@ fn keeps_old_task(moment: Moment<'_>) -> bool {
                 && state
                     .serving()
                     .iter()
-                    .any(|it| it.release.contains("+net:") && !state.has_requested_release(it))
+                    .any(|it| it.revision.contains("+net:") && !state.has_requested_revision(it))
         });
     }
     // Docker's update has ended only because it stopped the service, and was then scaled.
@@ -449,7 +449,7 @@ fn keeps_old_task(moment: Moment<'_>) -> bool {
 }
 
 /// Returns true if the last request for a service outside a stack was a rollback, which has left the
-/// release as it was only on Docker.
+/// revision as it was only on Docker.
 fn rolls_back_past_empty_update(moment: Moment<'_>) -> bool {
     let [on_docker, with_us] = [moment.docker, moment.ours].map(|run| {
         let requests = moment.events(run, Kind::Asked);

@@ -12,7 +12,7 @@ pub(super) const HOST_LOSSES: [&str; 5] =
     ["drain", "unplug", "power-off", "shut-down", "remove-node"];
 
 /// Seconds by which either manager may reach its end state later than the other. Without them, being
-/// a moment slower would look like ending with another release.
+/// a moment slower would look like ending with another revision.
 const END_ALLOWANCE: f64 = 5.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
@@ -24,7 +24,7 @@ pub(super) enum Measure {
     /// The number of requests by which the service's containers are behind at the end, summed over
     /// its replicas. A missing replica is behind all requests.
     OldRelease,
-    /// The number of the script's waits that have succeeded while a container of another release than
+    /// The number of the script's waits that have succeeded while a container of another revision than
     /// the requested one was running, so that `docker exec` could run a migration there.
     StaleExec,
     /// 1 if the service's update or rollback is still in progress at the end.
@@ -92,20 +92,20 @@ pub(super) fn service_of(event: &Event) -> &str {
     event.subject.split('.').next().unwrap_or_default()
 }
 
-/// Returns the releases that requests have given a service, newest first.
-fn requested_releases<'a>(run: &'a Timeline, service: &str) -> Vec<&'a str> {
+/// Returns the revisions that requests have given a service, newest first.
+fn requested_revisions<'a>(run: &'a Timeline, service: &str) -> Vec<&'a str> {
     let requests = run.events(Kind::Asked).filter(|it| it.subject == service);
     requests.rev().map(|it| it.details[0].as_str()).collect()
 }
 
-/// Returns the image of a release.
-pub(super) fn image_of(release: &str) -> &str {
-    release.split('+').next().unwrap_or_default()
+/// Returns the image of a revision.
+pub(super) fn image_of(revision: &str) -> &str {
+    revision.split('+').next().unwrap_or_default()
 }
 
-/// Returns the service without which a release does not serve.
-pub(super) fn need_of(release: &str) -> Option<&str> {
-    release.split('+').find_map(|it| it.strip_prefix("needs:"))
+/// Returns the service without which a revision does not serve.
+pub(super) fn need_of(revision: &str) -> Option<&str> {
+    revision.split('+').find_map(|it| it.strip_prefix("needs:"))
 }
 
 /// A container that has a process.
@@ -115,7 +115,7 @@ pub(super) struct Container<'a> {
     /// Such as `web.1`.
     pub slot: &'a str,
     pub host: &'a str,
-    pub release: &'a str,
+    pub revision: &'a str,
     addresses: &'a [String],
     pub is_up: bool,
     pub is_signalled: bool,
@@ -129,7 +129,7 @@ impl<'a> Container<'a> {
             service: service_of(start),
             slot: start.subject.split('#').next().unwrap_or_default(),
             host: &start.details[0],
-            release: &start.details[1],
+            revision: &start.details[1],
             addresses: &start.details[2..],
             is_up: false,
             is_signalled: false,
@@ -137,9 +137,9 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Returns the values of the release's parts that have a prefix, such as `mount:`.
+    /// Returns the values of the revision's parts that have a prefix, such as `mount:`.
     pub(super) fn settings(&self, prefix: &str) -> BTreeSet<&'a str> {
-        self.release
+        self.revision
             .split('+')
             .filter_map(|it| it.strip_prefix(prefix))
             .collect()
@@ -209,8 +209,8 @@ impl<'a> Outcomes<'a> {
         ]
     }
 
-    /// Measures a run. The requests in `docker` define which releases are newer than others. A
-    /// release that they lack, because only Docker had rolled back before, has its age in `run`.
+    /// Measures a run. The requests in `docker` define which revisions are newer than others. A
+    /// revision that they lack, because only Docker had rolled back before, has its age in `run`.
     fn of(run: &'a Run<'a>, other: &Run<'_>, docker: &Timeline) -> Outcomes<'a> {
         let end = run.end();
         let other_serving = other.end().state.serving().len();
@@ -289,7 +289,7 @@ pub(super) struct State<'a> {
     broken: BTreeSet<(&'a str, &'a str)>,
     /// The details of each service's last [`Kind::Service`] event.
     services: BTreeMap<&'a str, &'a [String]>,
-    /// The release that each service was last given.
+    /// The revision that each service was last given.
     pub requested: BTreeMap<&'a str, &'a str>,
     pub containers: BTreeMap<&'a str, Container<'a>>,
     /// The outcomes that count events.
@@ -314,9 +314,9 @@ impl<'a> State<'a> {
             }
             Kind::Start => {
                 let mut container = Container::new(event);
-                container.is_doomed = self.is_doomed(container.service, container.release);
+                container.is_doomed = self.is_doomed(container.service, container.revision);
                 self.started
-                    .insert((container.service, image_of(container.release)));
+                    .insert((container.service, image_of(container.revision)));
                 if !container.settings("secret:").is_disjoint(&self.discarded) {
                     self.incidents
                         .insert((container.service.to_owned(), Measure::RemovedSecret), 1.0);
@@ -336,7 +336,7 @@ impl<'a> State<'a> {
             }
             Kind::Exec => {
                 let is_stale = self.containers.values().any(|it| {
-                    it.service == subject && !it.is_signalled && !self.has_requested_release(it)
+                    it.service == subject && !it.is_signalled && !self.has_requested_revision(it)
                 });
                 if is_stale {
                     let outcome = (subject.to_owned(), Measure::StaleExec);
@@ -357,7 +357,7 @@ impl<'a> State<'a> {
                 .filter(|it| objects.contains(it.host) && self.is_usable(it.host));
             let mut victims = BTreeSet::from_iter(victims.map(|it| it.service.to_owned()));
             for container in self.containers.values() {
-                if need_of(container.release).is_some_and(|name| victims.contains(name)) {
+                if need_of(container.revision).is_some_and(|name| victims.contains(name)) {
                     victims.insert(container.service.to_owned());
                 }
             }
@@ -400,9 +400,9 @@ impl<'a> State<'a> {
         self.is_usable(host) && !self.paused.contains(host)
     }
 
-    /// Returns true if a new container of this release is bound to fail.
-    pub(super) fn is_doomed(&self, service: &str, release: &str) -> bool {
-        let image = image_of(release);
+    /// Returns true if a new container of this revision is bound to fail.
+    pub(super) fn is_doomed(&self, service: &str, revision: &str) -> bool {
+        let image = image_of(revision);
         matches!(image, "crashes" | "unhealthy")
             || self
                 .broken
@@ -410,10 +410,10 @@ impl<'a> State<'a> {
                 .any(|it| it.0 == service && it.1 == image)
     }
 
-    pub(super) fn has_requested_release(&self, container: &Container<'_>) -> bool {
+    pub(super) fn has_requested_revision(&self, container: &Container<'_>) -> bool {
         self.requested
             .get(container.service)
-            .is_some_and(|it| *it == container.release)
+            .is_some_and(|it| *it == container.revision)
     }
 
     fn usable_hosts(&self) -> usize {
@@ -440,7 +440,7 @@ impl<'a> State<'a> {
     pub(super) fn serving(&self) -> Vec<&Container<'a>> {
         let healthy = self.containers.values().filter(|it| self.is_healthy(it));
         healthy
-            .filter(|it| need_of(it.release).is_none_or(|name| self.is_up(name)))
+            .filter(|it| need_of(it.revision).is_none_or(|name| self.is_up(name)))
             .collect()
     }
 
@@ -502,16 +502,16 @@ impl<'a> State<'a> {
         };
         let serving = self.serving();
         for (&service, details) in &self.services {
-            let requests = [docker, run].map(|it| requested_releases(it, service));
+            let requests = [docker, run].map(|it| requested_revisions(it, service));
             let unknown = requests[0].len();
-            let age = |release: &str| {
+            let age = |revision: &str| {
                 requests
                     .iter()
-                    .find_map(|list| list.iter().position(|it| *it == release))
+                    .find_map(|list| list.iter().position(|it| *it == revision))
             };
             let own = serving.iter().filter(|it| it.service == service);
-            let mut ages = Vec::from_iter(own.map(|it| age(it.release).unwrap_or(unknown)));
-            // If more containers serve than should, the oldest releases count.
+            let mut ages = Vec::from_iter(own.map(|it| age(it.revision).unwrap_or(unknown)));
+            // If more containers serve than should, the oldest revisions count.
             ages.sort_by_key(|age| Reverse(*age));
             ages.resize(self.scale(service), unknown + 1);
             add(service, Measure::OldRelease, ages.iter().sum());

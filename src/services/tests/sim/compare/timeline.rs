@@ -8,7 +8,7 @@ use strum_macros::{Display, EnumString};
 
 /// A kind of event. The comments give its subject, and then its details.
 ///
-/// A container has a name such as `web.1#4`: its service, its slot and a serial number. A *release*
+/// A container has a name such as `web.1#4`: its service, its slot and a serial number. A *revision*
 /// lists the settings that a container has, such as `v2+secret:a+net:front+port:8080`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "lowercase")]
@@ -18,11 +18,11 @@ pub(super) enum Kind {
     Command,
     /// The line of the story whose request has failed; the error.
     Refused,
-    /// A service; the release that a request has given it.
+    /// A service; the revision that a request has given it.
     Asked,
     /// A service; its replicas or `global`, and the state of its update.
     Service,
-    /// A container whose process has started; its host, release, addresses and ingress ports.
+    /// A container whose process has started; its host, revision, addresses and ingress ports.
     Start,
     /// A container that has become healthy.
     Up,

@@ -110,7 +110,7 @@ impl Workers for SharedSite {
                 host.kill(TaskState::Failed, |it| service_name(it) == service)
             }
             Change::Break { service, image } => host
-                .broken_releases
+                .broken_revisions
                 .extend([(service.to_owned(), image.to_owned())]),
             Change::ManagerOff => host.reaches_manager = false,
             Change::ManagerOn => host.reaches_manager = true,
@@ -161,10 +161,10 @@ impl Observer {
     /// Logs a service as the manager has returned it after a request.
     pub(super) fn see_request(&mut self, service: &Service) {
         let spec = service.spec();
-        let release = self.release(spec.task(), &spec.endpoint().ports);
+        let revision = self.revision(spec.task(), &spec.endpoint().ports);
         self.log(
             Kind::Asked,
-            format!("{} {release}", spec.annotations().name),
+            format!("{} {revision}", spec.annotations().name),
         );
         self.see_service(service);
     }
@@ -219,7 +219,7 @@ impl Observer {
         let mut words = vec![
             name.clone(),
             host.clone(),
-            self.release(task.spec(), &endpoint.ports),
+            self.revision(task.spec(), &endpoint.ports),
         ];
         for attachment in &task.networks {
             let vips = endpoint
@@ -235,7 +235,7 @@ impl Observer {
         name
     }
 
-    fn release(&self, spec: &TaskSpec, ports: &[PortConfig]) -> String {
+    fn revision(&self, spec: &TaskSpec, ports: &[PortConfig]) -> String {
         let container = spec.container();
         let mut parts =
             Vec::from_iter((spec.force_update > 0).then(|| format!("force:{}", spec.force_update)));

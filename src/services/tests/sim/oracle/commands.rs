@@ -11,7 +11,7 @@ use super::super::host::{service_name, task_name, written_env};
 use super::super::{Hosts, Rule, Trace, live_containers, process_of};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{Facts, has_ended, is_active, is_paused, is_serving, is_to_run, is_wanted};
-use super::releases::settings;
+use super::revisions::settings;
 use crate::api::change::ChangeKind;
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::{command, is_attempt, owner_name};
@@ -29,7 +29,7 @@ fn key(service_id: &str, version: Option<Version>) -> Key {
 }
 
 /// A task template and its command, if it has one. Scaling, for example, continues a revision.
-struct Release {
+struct Revision {
     service: Arc<Service>,
     /// The tasks in which the command has started.
     attempts: Vec<Task>,
@@ -37,8 +37,8 @@ struct Release {
 
 #[derive(Default)]
 pub(super) struct Commands {
-    releases: Vec<Release>,
-    /// The position in `releases` of each spec, and of each run of an owned job.
+    revisions: Vec<Revision>,
+    /// The position in `revisions` of each spec, and of each run of an owned job.
     positions: BTreeMap<Key, usize>,
     /// The specs for which a run has begun, or that have inherited a failed one.
     attempted: BTreeSet<Key>,
@@ -62,7 +62,7 @@ impl Commands {
     }
 
     fn observe_spec(&mut self, old: Option<&Service>, new: &Arc<Service>) {
-        let release = |it: &Service| (settings(it.spec()).task, command(it.spec()).cloned());
+        let revision = |it: &Service| (settings(it.spec()).task, command(it.spec()).cloned());
         let is_rollback = |old: &Service| {
             new.update_status().state() == UpdateState::RollbackStarted
                 && old.previous_spec_version != new.previous_spec_version
@@ -72,7 +72,7 @@ impl Commands {
             Some(old) if is_rollback(old) => {
                 self.positions[&key(&new.id, old.previous_spec_version)]
             }
-            Some(old) if release(old) == release(new) => {
+            Some(old) if revision(old) == revision(new) => {
                 let change = ChangeKind::of(old.spec(), new.spec());
                 if is_paused(old) && matches!(change, ChangeKind::Stop | ChangeKind::Scale) {
                     self.attempted.insert(key(&new.id, new.spec_version));
@@ -80,11 +80,11 @@ impl Commands {
                 self.positions[&key(&new.id, old.spec_version)]
             }
             _ => {
-                self.releases.push(Release {
+                self.revisions.push(Revision {
                     service: new.clone(),
                     attempts: Vec::new(),
                 });
-                self.releases.len() - 1
+                self.revisions.len() - 1
             }
         };
         self.positions
@@ -115,11 +115,12 @@ impl Commands {
     ) {
         if is_attempt(task) {
             let position = self.positions[&key(&task.service_id, task.job_iteration)];
-            self.releases[position].judge_attempt(task, facts, hosts, trace);
+            self.revisions[position].judge_attempt(task, facts, hosts, trace);
             judge_turn(task, facts, hosts, trace);
         } else if task.job_iteration.is_none() {
-            let release = &self.releases[self.positions[&key(&task.service_id, task.spec_version)]];
-            if !release.allows(task, hosts) {
+            let revision =
+                &self.revisions[self.positions[&key(&task.service_id, task.spec_version)]];
+            if !revision.allows(task, hosts) {
                 let detail = format!("{} started before its command", task_name(task));
                 trace.violate(Rule::MigratesFirst, detail);
             }
@@ -127,7 +128,7 @@ impl Commands {
     }
 }
 
-impl Release {
+impl Revision {
     fn allows(&self, task: &Task, hosts: &Hosts) -> bool {
         let (spec, mut attempts) = (self.service.spec(), self.attempts.iter());
         have_same_program(task.spec(), spec.task())

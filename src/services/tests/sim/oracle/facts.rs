@@ -117,7 +117,7 @@ pub(super) struct Life {
     pub assigned: Index,
     pub assigned_at: Option<Instant>,
     /// When the task ceased to be wanted.
-    pub dismissed_at: Option<Instant>,
+    pub stop_requested_at: Option<Instant>,
     pub ended_at: Option<Instant>,
 }
 
@@ -430,15 +430,15 @@ impl Facts {
             created_at: Instant::now(),
             assigned: 0,
             assigned_at: None,
-            dismissed_at: None,
+            stop_requested_at: None,
             ended_at: None,
         });
         if is_active(task) && life.assigned == 0 {
             life.assigned = self.now;
             life.assigned_at = Some(Instant::now());
         }
-        if !is_wanted(task) && life.dismissed_at.is_none() {
-            life.dismissed_at = Some(Instant::now());
+        if !is_wanted(task) && life.stop_requested_at.is_none() {
+            life.stop_requested_at = Some(Instant::now());
         }
         if has_ended(task) && life.ended_at.is_none() {
             life.ended_at = Some(Instant::now());

@@ -21,9 +21,9 @@ mod order;
 mod overlap;
 mod placement;
 mod references;
-mod releases;
 mod replacements;
 mod restores;
+mod revisions;
 mod rollouts;
 mod slots;
 mod updates;
@@ -50,9 +50,9 @@ pub(super) use networks::addresses;
 use order::Order;
 pub(super) use order::dependencies;
 pub(super) use placement::fits;
-use releases::Releases;
 use replacements::Replacements;
 pub(super) use restores::Restore;
+use revisions::Revisions;
 use rollouts::Rollouts;
 use slots::Restarts;
 use updates::Updates;
@@ -60,7 +60,7 @@ use updates::Updates;
 pub(super) struct Oracle {
     commits: Subscription,
     pub facts: Facts,
-    pub releases: Releases,
+    pub revisions: Revisions,
     pub backlog: Backlog,
     /// Replaces the other judges once a backup has been restored.
     pub restored: Option<Restored>,
@@ -79,7 +79,7 @@ impl Oracle {
         Oracle {
             commits: store.watch(&[Interest::All]),
             facts: Facts::default(),
-            releases: Releases::default(),
+            revisions: Revisions::default(),
             backlog: Backlog::default(),
             restored: None,
             commands: Commands::default(),
@@ -101,7 +101,7 @@ impl Oracle {
                 continue;
             }
             self.rollouts.judge(&batch, &self.facts, trace);
-            self.releases.judge(&batch, &self.facts, hosts, trace);
+            self.revisions.judge(&batch, &self.facts, hosts, trace);
             self.order.judge(&batch, &self.facts, hosts, trace);
             for change in &batch.changes {
                 self.commands.judge(change, &self.facts, trace);

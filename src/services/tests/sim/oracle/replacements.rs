@@ -93,7 +93,7 @@ impl Replacements {
             } else if is_drain {
                 !has_other_node(new, facts)
             } else {
-                // A spec that suits no node must cost nothing, unless another task needs the room.
+                // A spec that fits no node must cost nothing, unless another task needs the room.
                 let mut tasks = facts.tasks.values();
                 let is_waiting =
                     |it: &Task| is_wanted(it) && it.status().state() < TaskState::Assigned;

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::super::operator::container_mut;
 use super::super::{Rule, Trace};
 use super::facts::{COMMIT_TIME_MAX, Facts, Index, Revision, file_ids, is_automatic_rollback};
-use super::releases::settings;
+use super::revisions::settings;
 use crate::api::admin::RestoreHistoryRequest;
 use crate::api::naming::STACK_LABEL;
 use crate::api::release::owner_name;

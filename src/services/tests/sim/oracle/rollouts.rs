@@ -228,14 +228,14 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
 /// Returns true if `other` may have been told to stop between the scheduler's decision about `new`
 /// and its commit. A stop by an update is no excuse, since the scheduler must foresee it.
 fn left_during_assignment(other: &Task, new: &Task, facts: &Facts) -> bool {
-    let Some(dismissed_at) = facts.life(other).dismissed_at else {
+    let Some(stop_requested_at) = facts.life(other).stop_requested_at else {
         return false;
     };
     let Some(assigned_at) = facts.life(new).assigned_at else {
         return false;
     };
-    dismissed_at > facts.life(new).created_at
-        && assigned_at <= dismissed_at + COMMIT_TIME_MAX
+    stop_requested_at > facts.life(new).created_at
+        && assigned_at <= stop_requested_at + COMMIT_TIME_MAX
         && !matches!(reason_of(other), Some(("update" | "rollback", _)))
 }
 

@@ -24,27 +24,27 @@ use crate::services::testutil::{is_held, is_stopped};
 use crate::storage::{Action, AnyObject, EventBatch};
 
 /// The time after which a container has outlasted the monitor periods that scripts use.
-const PROVEN_AFTER: Duration = Duration::from_secs(10);
+const CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
 /// A service ID and an image.
-type Release = (String, String);
+type Revision = (String, String);
 
 #[derive(Default)]
-pub(crate) struct Releases {
-    /// The releases for which a task has been created.
-    tried: BTreeSet<Release>,
-    /// The releases that the managers may take for good: the first of a service, and those that
+pub(crate) struct Revisions {
+    /// The revisions for which a task has been created.
+    tried: BTreeSet<Revision>,
+    /// The revisions that the managers may take for good: the first of a service, and those that
     /// were never tried, completed with nothing left to run, were chosen by a manual rollback, or
-    /// had served when the next release came.
+    /// had served when the next revision came.
     /// A bad image gets here in no other way, since none of its containers keeps running.
-    accepted: BTreeSet<Release>,
+    accepted: BTreeSet<Revision>,
     /// The time of the last change to a service or its tasks, by service ID.
     changed_at: BTreeMap<String, Instant>,
     /// The start of each job's last run, by service ID.
     run_started_at: BTreeMap<String, Instant>,
 }
 
-impl Releases {
+impl Revisions {
     pub(super) fn judge(
         &mut self,
         batch: &EventBatch,
@@ -77,7 +77,7 @@ impl Releases {
                 AnyObject::Service(service) => {
                     self.changed_at.insert(service.id.clone(), Instant::now());
                     let Some(old) = change.old::<Service>() else {
-                        self.accepted.insert(release(service));
+                        self.accepted.insert(revision(service));
                         self.run_started_at
                             .insert(service.id.clone(), Instant::now());
                         continue;
@@ -113,13 +113,13 @@ impl Releases {
                         && !TaskFacts::longest_run(it).is_zero()))
         };
         let is_healthy = old.spec().task != new.spec().task && facts.tasks_of(old).any(has_served);
-        if has_new_spec && (is_healthy || !self.tried.contains(&release(old))) {
-            self.accepted.insert(release(old));
+        if has_new_spec && (is_healthy || !self.tried.contains(&revision(old))) {
+            self.accepted.insert(revision(old));
         }
         let is_rollback = has_new_spec
             && new.update_status().state() == UpdateState::RollbackStarted
             && settings(old.spec()) != settings(new.spec());
-        let target = release(new);
+        let target = revision(new);
         if is_rollback && is_automatic_rollback(new) {
             if BAD_IMAGES.contains(&target.1.as_str()) && !self.accepted.contains(&target) {
                 let detail = format!("{} returned to the image {}", name(new), target.1);
@@ -181,7 +181,7 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
         is_serving(task)
             && is_current(task, old)
             && facts.is_reporting(&task.node_id)
-            && healthy_at.is_some_and(|at| at.elapsed() > PROVEN_AFTER)
+            && healthy_at.is_some_and(|at| at.elapsed() > CONFIRMED_AFTER)
     };
     let is_right = if new.update_status().state() == UpdateState::RollbackStarted {
         let credentials = ["", credential(new.spec().task())];
@@ -200,26 +200,26 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
                 slot.last()
                     .is_some_and(|it| matches!(reason_of(it), Some(("ended", _))))
             });
-        let is_proven = !is_unfinished(old)
+        let is_confirmed = !is_unfinished(old)
             && !has_given_up
             && tasks.len() as u64 >= replicas(old).unwrap_or(0).max(1)
             && tasks.iter().all(|task| {
                 has_worked(task) && task.spec().placement == old.spec().task().placement
             });
-        // One replica that works is enough for the next release, unless another is failing.
+        // One replica that works is enough for the next revision, unless another is failing.
         let is_sound = |slot: &[Arc<Task>]| {
             let own = slot.iter().map(|it| &**it).filter(|it| is_current(it, old));
             let own = Vec::from_iter(own);
             own.len() <= 2 && own.last().is_none_or(has_worked)
         };
-        let has_served = release(old) != release(new)
+        let has_served = revision(old) != revision(new)
             && !is_held(old)
             && replicas(old).is_some()
             && facts.slots_of(&old.id).all(|(_, slot)| is_sound(slot))
             && tasks
                 .iter()
                 .any(|task| has_worked(task) && task.spec_version == old.spec_version);
-        !(is_proven || has_served) || target(new) == Some(settings(old.spec()))
+        !(is_confirmed || has_served) || target(new) == Some(settings(old.spec()))
     };
     if !is_right {
         trace.violate(
@@ -291,7 +291,7 @@ pub(super) fn settings(spec: &ServiceSpec) -> ServiceSpec {
     spec
 }
 
-fn release(service: &Service) -> Release {
+fn revision(service: &Service) -> Revision {
     let image = &service.spec().task().container().image;
     (service.id.clone(), image.clone())
 }
