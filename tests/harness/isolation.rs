@@ -15,7 +15,7 @@ const PRIVATE_MOUNTS: &str = r#"
     # Under systemd, new mounts would otherwise propagate back to the machine.
     mount -n --make-rprivate /
 
-    # An Engine would create this directory on the machine, and store its key there.
+    # Without a mount here, an Engine would create the directory and leave its key on the machine.
     mkdir -p /etc/docker
     for dir in /run /etc/docker /usr/lib/docker/plugins /usr/libexec/docker/plugins; do
         if [ -d $dir ]; then mount -n -t tmpfs -o mode=755 tmpfs $dir; fi
@@ -37,6 +37,16 @@ thread_local! {
 /// Gives this thread a network that has only a loopback interface, and an empty `/run`,
 /// `/etc/docker` and plugin directories.
 pub(super) fn isolate_thread() {
+    if is_isolated() {
+        return;
+    }
+    for path in [std::env::temp_dir(), super::swarmd::program()] {
+        assert!(
+            !path.starts_with("/run"),
+            "a private /run would hide {path:?}"
+        );
+    }
+
     // SAFETY: These flags change neither the address space nor the descriptor table.
     let result = unsafe { libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS) };
     assert_eq!(result, 0, "unshare: {}", std::io::Error::last_os_error());
