@@ -81,7 +81,11 @@ pub async fn run(
             }
         }
     });
-    daemon.run(None, || Ok(Vec::new())).await
+    daemon.run(None, || Ok(Vec::new())).await?;
+
+    // An Engine stays in its swarm, and runs its containers, even if the manager is gone for good.
+    println!("Stopped. If an Engine is still in this cluster, take it out: docker swarm leave");
+    Ok(())
 }
 
 /// Returns a loopback address with the port `preferred` if it is free, or else with any free port.
@@ -115,15 +119,13 @@ fn print_welcome(endpoints: &Endpoints, tokens: &JoinTokens) {
 
     println!(
         "\
-A one-node cluster is running.
+A one-node cluster is running. Its status page is at http://{ui}
 
-Status page:    http://{ui}
-Manager token:  {manager_token}
-
-In another terminal, add this machine's Docker Engine as a worker:
+In another terminal, add this machine's Docker Engine as a worker. It must be
+in no swarm, and be neither Docker Desktop nor rootless Docker:
   docker swarm join --token {worker_token} {remote}
 
-Preview and deploy a stack file, without constraints to `node.role == manager`:
+Preview and deploy a stack file. First remove any `node.role == manager` from it:
   {swarmctl} plan stack deploy -c stack.yml app
   {docker} stack deploy -c stack.yml app
   {docker} stack ps app
@@ -137,7 +139,6 @@ Without Docker, the image `host` runs a command as a plain process:
 Stop the cluster with Ctrl-C.",
         ui = endpoints.ui,
         remote = endpoints.remote,
-        manager_token = tokens.manager,
         worker_token = tokens.worker,
     );
 }
