@@ -192,8 +192,7 @@ pub(super) enum Kind {
     #[strum(serialize = "volume_unprotected")]
     EngineManager,
     /// Warning. A service is stopped or has dependencies, a release command, a disruption
-    /// budget, the label `swarmmanager.pull-first` or a secret or node label in a variable, and a
-    /// manager would ignore that.
+    /// budget or a secret or node label in a variable, and a manager would ignore that.
     LabelsIgnored,
     /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
     /// a minute. If the last one ran for over 30 s, it must run twice as long, up to five minutes.

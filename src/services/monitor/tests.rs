@@ -452,20 +452,12 @@ fn manager_that_would_start_a_stopped_service_is_reported() {
 }
 
 #[test]
-fn missing_budget_or_ignored_label_is_reported() {
-    use crate::api::labels::{MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL};
+fn missing_budget_is_reported() {
+    use crate::api::labels::MAX_UNAVAILABLE_LABEL;
     use crate::api::types::{ReplicatedService, service_spec};
     let budget = (MAX_UNAVAILABLE_LABEL, "1");
-    let order = (PULL_FIRST_LABEL, "false");
-    for (level, labels, expected) in [
-        (3, vec![budget], "labels_ignored"),
-        (4, vec![budget], ""),
-        (4, vec![budget, order], "labels_ignored"),
-        (5, vec![budget, order], ""),
-        (3, vec![], "budget_missing"),
-    ] {
+    for (labels, expected) in [(vec![budget], ""), (vec![], "budget_missing")] {
         findings(|facts| {
-            facts.local.status.members[1].feature_level = level;
             let mut db = ServiceFacts::default();
             db.data.is_stateful = true;
             let spec = Arc::make_mut(&mut db.service).spec.get_or_insert_default();

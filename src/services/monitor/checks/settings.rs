@@ -2,10 +2,9 @@
 
 use super::{CLUSTER, Checks, FINDINGS_PER_CHECK_MAX};
 use crate::api::findings::Severity::{Note, Warning};
-use crate::api::labels::{MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL};
+use crate::api::labels::MAX_UNAVAILABLE_LABEL;
 use crate::api::task::replicas;
 use crate::api::{release, stack};
-use crate::raft::transport::handshake::{FEATURE_LEVEL_BUDGET, FEATURE_LEVEL_PULL_FIRST};
 use crate::services::model::budget;
 use crate::services::model::remedy::{ManagerRemedy, Remedy, TaskRemedy};
 use crate::services::model::variables;
@@ -90,56 +89,28 @@ pub(super) fn check_defaults(checks: &mut Checks<'_>) {
     }
 }
 
-/// Reports each manager that is too old for the variables of a service, or else for a label in
-/// use, with the oldest such label.
-pub(super) fn check_new_labels(checks: &mut Checks<'_>) {
+/// Reports each manager that is too old for the variables of a service.
+pub(super) fn check_variables(checks: &mut Checks<'_>) {
     let facts = checks.facts;
-    let labels = [
-        (MAX_UNAVAILABLE_LABEL, FEATURE_LEVEL_BUDGET),
-        (PULL_FIRST_LABEL, FEATURE_LEVEL_PULL_FIRST),
-    ];
-
     for member in &facts.raft_status().members {
-        if member.feature_level != 0
-            && let Some(syntax) = variables::Syntax::unknown_at(member.feature_level)
-        {
-            let services = facts.workload.services.values();
-            let names =
-                format_names(services.filter(|service| syntax.is_used_by(&service.service)));
-            if !names.is_empty() {
-                let name = &member.name;
-                let message = format!(
-                    "if manager {name} leads, no task starts that has {syntax} in a variable, \
-                     as in: {names}"
-                );
-                let fix = [ManagerRemedy::Upgrade];
-                checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
-                continue;
-            }
+        // The level is 0 until a manager has been reached.
+        if member.feature_level == 0 {
+            continue;
         }
+        let Some(syntax) = variables::Syntax::unknown_at(member.feature_level) else {
+            continue;
+        };
 
-        for (label, level) in labels {
-            // The level is 0 until a manager has been reached.
-            if !(1..level).contains(&member.feature_level) {
-                continue;
-            }
-
-            let names = format_names(facts.workload.services.values().filter(|service| {
-                service
-                    .service
-                    .spec()
-                    .annotations()
-                    .labels
-                    .contains_key(label)
-            }));
-            if !names.is_empty() {
-                let name = &member.name;
-                let message =
-                    format!("if manager {name} leads, it ignores the label {label} of: {names}");
-                let fix = [ManagerRemedy::Upgrade];
-                checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
-                break;
-            }
+        let services = facts.workload.services.values();
+        let names = format_names(services.filter(|service| syntax.is_used_by(&service.service)));
+        if !names.is_empty() {
+            let name = &member.name;
+            let message = format!(
+                "if manager {name} leads, no task starts that has {syntax} in a variable, \
+                 as in: {names}"
+            );
+            let fix = [ManagerRemedy::Upgrade];
+            checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
         }
     }
 }
