@@ -47,7 +47,7 @@ use crate::api::types::{NodeRole, NodeTlsInfo};
 /// The only protocol spoken over TLS between nodes: HTTP/2.
 pub(crate) const ALPN: &[u8] = b"h2";
 /// HTTP/2 on a connection that carries only raft messages. A manager offers it beside [`ALPN`],
-/// which a Docker Engine and version 0.2.0 select.
+/// which a Docker Engine selects.
 pub(crate) const RAFT_ALPN: &[u8] = b"swarm-raft";
 const EXTERNAL_CA_ALPN: &[u8] = b"http/1.1";
 

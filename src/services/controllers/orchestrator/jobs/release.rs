@@ -60,7 +60,7 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
 
 /// Like [`advance`], for the job that runs the command.
 fn advance_job(tx: &mut Tx, job: &Service, now: Timestamp) -> Result<bool, StoreError> {
-    // Garbage-collect a job without an owner. Older managers remove a service but leave its job.
+    // Garbage-collect a job without an owner. A Docker leader removes only the service.
     let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
         tx.delete::<Service>(&job.id)?;
         return Ok(false);
