@@ -1,7 +1,7 @@
 //! Environment variables that take a secret, or the labels or the address of their task's node.
 //!
 //! The store holds only the template, such as `URL=postgres://shop:{{secret "db"}}@db`. The
-//! dispatcher *fills in* these [`lookups`] in the copy of a task that it sends to the node. The
+//! dispatcher fills in these [`lookups`] in the copy of a task that it sends to the node. The
 //! Control service runs the same code when a spec is written, and refuses what would fail then.
 //!
 //! An Engine expands each variable again. If that fails, it quotes the whole variable in the task's

@@ -1,6 +1,6 @@
 //! Cluster volumes, which a CSI plugin provides and which follow their tasks from node to node.
 //!
-//! The leader calls the plugin's controller on its own host to create, *attach*, *detach* and delete
+//! The leader calls the plugin's controller on its own host to create, attach, detach and delete
 //! a volume. Each Engine mounts it by itself. A volume has a *publish status* for each node that has
 //! it or needs it. Its state only moves forward, because a node's report carries no version:
 //!

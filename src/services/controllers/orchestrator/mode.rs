@@ -1,6 +1,6 @@
 //! The interface between the generic orchestrator and a service mode (replicated, global or job).
 //!
-//! The orchestrator queues work in [`Pending`] and performs it in rounds called *passes*.
+//! The orchestrator queues work in [`Pending`] and performs it in passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -24,7 +24,7 @@ use crate::storage::{Action, Batch, By, Store, StoreError};
 pub(crate) trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for log messages.
     const NAME: &'static str;
-    /// Whether this mode removes *ownerless* tasks, whose service no longer exists. Exactly one
+    /// Whether this mode removes the tasks whose service no longer exists. Exactly one
     /// mode does so, on behalf of all modes.
     const REMOVES_OWNERLESS_TASKS: bool = false;
     /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.

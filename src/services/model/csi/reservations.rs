@@ -1,7 +1,7 @@
 //! The choice of cluster volumes for a task, and the scheduler's index of the volumes in use.
 //!
 //! Each cluster mount of a task is a [`Claim`], which names either one volume or a group of
-//! volumes. A node suits the task only if [`Reservations::choose`] finds a volume for every claim
+//! volumes. The task fits a node only if [`Reservations::choose`] finds a volume for every claim
 //! there.
 //!
 //! A task is a [`User`] of its volumes from the moment that the scheduler places the task, even

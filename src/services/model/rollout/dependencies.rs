@@ -117,9 +117,9 @@ impl Readiness {
         }
     }
 
-    /// Returns the dependency that keeps a prepared task from starting. `old_can_serve` means that the
-    /// task belongs to an update, and that the old task can serve meanwhile. A release command has
-    /// the dependencies of the service that it runs for.
+    /// Returns the dependency that keeps a prepared task from starting. `old_can_serve` means that
+    /// the task belongs to an update, and that the old task can serve meanwhile. A release command
+    /// has the dependencies of the service that it runs for.
     pub(crate) fn awaited_by(
         &self,
         source: &impl Source,

@@ -96,7 +96,7 @@
 //! drops the start of a task whose volumes have been released.
 //!
 //! The orchestrators decide which slots a service has, and when the run of a job is over. They
-//! [`stop_task`] the tasks that are left without a purpose.
+//! call [`stop_task`] for the tasks that are left without a purpose.
 
 mod executor;
 mod next;

@@ -1,7 +1,7 @@
 //! Slot occupancy and scale-down order for replicated services.
 //!
 //! A slot is a replica number. It holds that replica's current task and the stopped ones that
-//! preceded it. A task is *runnable* until it is told to stop.
+//! preceded it. A task is runnable until it is told to stop.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -59,7 +59,7 @@ impl Pacer {
     }
 }
 
-/// A timer that decides when a stream sends the events that it has accumulated, its *batch*.
+/// A timer that decides when a stream sends the batch of events that it has accumulated.
 pub(crate) struct BatchTimer {
     events_max: usize,
     events: usize,

@@ -1,4 +1,4 @@
-//! A *feed*: the channel from the tokio task that produces messages to a gRPC response stream.
+//! The channel from the tokio task that produces messages to a gRPC response stream.
 //!
 //! Every stream ends with an error. The error is stored outside the queue, so a slow reader neither
 //! blocks the sender's exit nor misses the error.

@@ -5,8 +5,7 @@
 //! service on all nodes. Restart policies apply as for replicated services, but a replacement stays
 //! on the same node.
 //!
-//! A service's *slot* on a node is the set of its tasks there. A task is *runnable* until it is
-//! told to stop.
+//! A service's tasks on one node form a slot.
 
 #[cfg(test)]
 mod tests;

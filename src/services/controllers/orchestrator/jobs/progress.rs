@@ -1,6 +1,6 @@
 //! Slot accounting for one iteration (run) of a replicated job.
 //!
-//! A job has one numbered *slot* per required completion. The replacement of a failed task takes
+//! A job has one numbered slot per required completion. The replacement of a failed task takes
 //! the same slot.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! The jobs that execute release commands, such as a schema migration before a rollout.
 //!
-//! A service with a release command is the *owner* of a job that runs the command. A new revision
+//! A service with a release command is the owner of a job that runs the command. A new revision
 //! of the owner is *held*: it is not rolled out until the job has succeeded.
 //!
 //! The job's run begins once a revision is held and no task of an earlier run can still be running.

@@ -1,8 +1,8 @@
 //! The task reaper, which deletes tasks that are no longer needed.
 //!
-//! It deletes tasks that are *marked for removal* (desired state REMOVE) once they have stopped. It
+//! It deletes tasks that are marked for removal (desired state REMOVE) once they have stopped. It
 //! also deletes the oldest tasks of each slot (replica) that has more tasks than the cluster's
-//! history limit. Deletions are collected and then made together in a *pass*.
+//! history limit. Deletions are collected and then made together in one pass.
 //!
 //! Tasks of a removed service are deleted even on down nodes, because an agent that reconnects
 //! stops the tasks that are no longer assigned to it. The agent does not report those stops, so a

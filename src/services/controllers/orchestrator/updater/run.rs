@@ -1,7 +1,7 @@
 //! The state machine of one update.
 //!
-//! A [`Run`] replaces a service's outdated tasks slot by slot, where a *slot* is one replica. It
-//! issues [`Step`]s, tracks the new tasks and decides the outcome, without I/O or reading a clock.
+//! A [`Run`] replaces a service's outdated tasks slot by slot. It issues [`Step`]s, tracks the new
+//! tasks and decides the outcome, without I/O or reading a clock.
 //!
 //! The policy's parallelism limits how many slots are in progress. An *uncounted* slot is exempt:
 //! nothing serves there, so updating it costs no availability. Its task has no node, or is on a

@@ -68,7 +68,7 @@ enum Mode {
     Shrink,
     /// Checks that real Engines as workers give the same verdict as the model hosts.
     Verify,
-    /// Compares the recordings with the programs on `PATH` in real time, such as an earlier version.
+    /// Compares the recordings with the programs on `PATH` in real time, such as an older version.
     Replay,
 }
 

@@ -24,8 +24,8 @@ pub(super) enum Measure {
     /// The number of requests by which the service's containers are behind at the end, summed over
     /// its replicas. A missing replica is behind all requests.
     OldRelease,
-    /// The number of the script's waits that have succeeded while a container of another revision than
-    /// the requested one was running, so that `docker exec` could run a migration there.
+    /// The number of the script's waits that have succeeded while a container of another revision
+    /// than the requested one was running, so that `docker exec` could run a migration there.
     StaleExec,
     /// 1 if the service's update or rollback is still in progress at the end.
     UpdateHangs,

@@ -8,7 +8,7 @@ use strum_macros::{Display, EnumString};
 
 /// A kind of event. The comments give its subject, and then its details.
 ///
-/// A container has a name such as `web.1#4`: its service, its slot and a serial number. A *revision*
+/// A container has a name such as `web.1#4`: its service, its slot and a serial number. A revision
 /// lists the settings that a container has, such as `v2+secret:a+net:front+port:8080`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "lowercase")]
