@@ -55,28 +55,25 @@ fn append(stores: &mut RaftStores) {
     stores.log.append(&[entry], None).unwrap();
 }
 
-/// Zeroes the last full block of `file` on its device, but not in the page cache. A failed write
-/// leaves the same state.
-fn lose_last_block(mount_point: &Path, file: &Path) {
+/// Zeroes the last full block of `file` in the disk's image, but not in the page cache. A failed
+/// write leaves the same state.
+fn lose_last_block(image: &File, file: &Path) {
     let content = fs::read(file).unwrap();
     let lost = content.as_chunks::<BLOCK_BYTES>().0.last().unwrap();
 
-    let mut findmnt = Command::new("findmnt");
-    findmnt.args(["-no", "SOURCE"]).arg(mount_point);
-    let device = stdout(findmnt.output().unwrap()).unwrap();
-    let image = fs::read(device.trim()).unwrap();
-    let number = image.chunks(BLOCK_BYTES).position(|block| block == lost);
+    let mut blocks = vec![0; image.metadata().unwrap().len() as usize];
+    image.read_exact_at(&mut blocks, 0).unwrap();
+    let number = blocks.chunks(BLOCK_BYTES).position(|block| block == lost);
     let offset = (number.unwrap() * BLOCK_BYTES) as u64;
-
-    let device = File::options().write(true).open(device.trim()).unwrap();
-    device.write_all_at(&[0; BLOCK_BYTES], offset).unwrap();
-    device.sync_all().unwrap();
+    image.write_all_at(&[0; BLOCK_BYTES], offset).unwrap();
 }
 
 #[test]
 fn start_does_not_append_behind_a_batch_that_is_only_in_the_page_cache() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("state");
+    // The mount formats this file and then unlinks it.
+    let image = File::create_new(path.with_extension("img")).unwrap();
     let Some(_disk) = SmallDisk::mount_ext4(&path, "64M") else {
         return;
     };
@@ -102,7 +99,7 @@ fn start_does_not_append_behind_a_batch_that_is_only_in_the_page_cache() {
     append(&mut stores);
     append(&mut stores);
     drop(stores);
-    lose_last_block(&path, &log_file);
+    lose_last_block(&image, &log_file);
 
     let mut stores = start();
     assert_eq!(stores.log.last_index(), 1);
