@@ -14,16 +14,16 @@ use anyhow::{Context as _, bail, ensure};
 use super::{addresses, preflight};
 use crate::agent::remotes;
 use crate::api::roles::Role;
+use crate::api::types::Cluster;
 use crate::identity::enroll::start::read_subject;
 use crate::identity::pki::cert::Subject;
-use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey};
+use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey, tls};
 use crate::manager::offline_renewal::renew_certificate;
 use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::{is_incomplete, replay_until};
-use crate::storage::Table;
-use crate::storage::backup::Passphrase;
 use crate::storage::backup::damaged::DamagedBackup;
+use crate::storage::backup::{Manifest, Passphrase};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::{if_exists, remove_directory};
 use crate::storage::dir::quarantine::{self, Scope};
@@ -38,9 +38,12 @@ use crate::storage::log::{Identity, LogPosition, WatermarkFile};
 use crate::storage::recovery::salvage::{self, Contents, Report};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::tables::counts::TableCounts;
+use crate::storage::{By, Table};
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
+/// The path of the node key in a backup.
+const KEY_FILE: &str = "certificates/swarm-node.key";
 
 /// Describes the data that a forced recovery would keep, or fails if there is none.
 pub fn preview(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<Preview> {
@@ -172,6 +175,8 @@ pub struct SalvagedBackup {
     pub preview: Preview,
     /// The addresses of the backup's managers, beginning with the manager that made the backup.
     pub managers: Vec<SocketAddr>,
+    /// The backup's manifest, unless it is damaged.
+    pub manifest: Option<Manifest>,
 }
 
 /// Restores the readable parts of the backup at `path` inside `target`, an absent or empty
@@ -194,8 +199,14 @@ pub fn salvage_backup(
     let name_backup =
         |text: &str| text.replace(&*extracted.to_string_lossy(), &path.to_string_lossy());
 
-    let mut report = rebuild_backup(&backup, &source, &dir, keys)
-        .map_err(|error| anyhow::anyhow!(name_backup(&format!("{error:#}"))))?;
+    let mut report = rebuild_backup(&backup, &source, &dir, keys).map_err(|error| {
+        // A damaged key file can look like a wrong unlock key, so always name the damage too.
+        let cause = name_backup(&format!("{error:#}"));
+        if damaged.is_empty() {
+            return anyhow::anyhow!(cause);
+        }
+        anyhow::anyhow!("{cause} (damaged or missing: {})", damaged.join(", "))
+    })?;
     copy_node_files(&source, &dir, &damaged, &mut report)?;
     if backup.is_sealed() {
         Marker::SealBackups.set(&dir, "")?;
@@ -212,11 +223,24 @@ pub fn salvage_backup(
         .chain(report.faults.iter().map(|fault| name_backup(fault)))
         .collect();
 
-    // The salvaged cluster object holds the root CA, which can replace the certificates and the
-    // key.
-    if damaged.iter().any(|name| name.starts_with("certificates/")) {
-        renew_certificate(staging.path(), None, keys, ca_passphrases, &Clock::system())
-            .context("cannot replace the damaged certificate or key")?;
+    let is_damaged = |file: &str| damaged.iter().any(|name| name == file);
+    if is_damaged("certificates/swarm-root-ca.crt") {
+        restore_root_certificate(staging.path(), keys)?;
+    }
+
+    // Signing may need a passphrase or an external CA. The data is worth keeping even then, since a
+    // certificate can be added later. A damaged key must be replaced now.
+    if (is_damaged(KEY_FILE) || is_damaged("certificates/swarm-node.crt"))
+        && let Err(error) =
+            renew_certificate(staging.path(), None, keys, ca_passphrases, &Clock::system())
+    {
+        if is_damaged(KEY_FILE) {
+            return Err(error.context("cannot replace the damaged node key"));
+        }
+        report.doubts.push(format!(
+            "cannot replace the node's certificate ({error:#}); before you start swarmd, run \
+             `swarm-db renew-certs` on the new state directory, or copy the certificate there"
+        ));
     }
 
     let dir = StateDir::open(staging.path())?;
@@ -231,7 +255,26 @@ pub fn salvage_backup(
         report,
         preview,
         managers,
+        manifest: backup.description.map(|(_, manifest)| manifest),
     })
+}
+
+/// Writes the root certificates of the stored cluster object to the state directory at `path`.
+fn restore_root_certificate(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<()> {
+    let dir = StateDir::open(path)?;
+    let inspection = Inspection::open(
+        dir.view(),
+        &data_keys(&dir, keys)?,
+        &RaftStoreOptions::default(),
+    )?;
+    let clusters = inspection
+        .store()?
+        .view(|view| view.find::<Cluster>(By::All))?;
+    let cluster = clusters.first().context("the cluster object is lost")?;
+    Ok(tls::save_root(
+        &dir.certificates(),
+        &cluster.root_ca().ca_cert,
+    )?)
 }
 
 /// Builds raft data in `target` from the files of `backup`, which were extracted to `source`.
@@ -291,7 +334,7 @@ fn copy_node_files(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     for name in damaged {
-        if name != "certificates/swarm-node.key" {
+        if name != KEY_FILE {
             if_exists(fs::remove_file(source.path().join(name)))
                 .with_context(|| format!("cannot remove the copy of {name}"))?;
         }

@@ -4,7 +4,8 @@
 //! as far as it can be read, and the damaged files are listed. The backup itself is only read.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read as _, Write as _};
+use std::io::{self, BufReader, Read, Write as _};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
@@ -26,6 +27,8 @@ use crate::storage::failure::FailureKind;
 
 /// The part of a damaged `BACKUP` file that is searched for the encryption parameters.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
+/// The unit in which a read fails on a damaged disk.
+const SECTOR_BYTES: u64 = 4096;
 
 /// A backup of which any file may be damaged or missing.
 pub(crate) struct DamagedBackup {
@@ -87,6 +90,9 @@ impl DamagedBackup {
 
         // The cipher numbers the files from 1, because 0 is the manifest.
         for ((name, entry), number) in files.into_iter().zip(1..) {
+            if entry.is_some_and(|entry| !entry.is_needed()) {
+                continue;
+            }
             if self.extract_file(&name, number, entry, &target.join(&name))? == FileState::Damaged {
                 damaged.push(name);
             }
@@ -94,7 +100,7 @@ impl DamagedBackup {
         Ok(damaged)
     }
 
-    /// Copies a file up to its end or its first bad sector.
+    /// Copies a file, including the parts that are damaged.
     fn extract_file(
         &self,
         name: &str,
@@ -107,7 +113,15 @@ impl DamagedBackup {
         let Some(input) = unless_damaged(File::open(&source), &source)? else {
             return Ok(FileState::Damaged);
         };
-        let mut input = BufReader::new(input);
+        let length = input
+            .metadata()
+            .map_err(BackupError::io("read", &source))?
+            .len();
+        let mut input = BufReader::new(SectorReader {
+            file: input,
+            offset: 0,
+            length,
+        });
         let mut output = create(target, FILE_MODE)?;
 
         let stored_chunk_bytes = match self.cipher {
@@ -118,11 +132,8 @@ impl DamagedBackup {
         let mut hash = Context::new(&SHA256);
         let mut state = FileState::Intact;
         for chunk_index in 0.. {
-            let Some((mut chunk, is_last)) =
-                unless_damaged(read_chunk(&mut input, stored_chunk_bytes), &source)?
-            else {
-                return Ok(FileState::Damaged);
-            };
+            let (mut chunk, is_last) = read_chunk(&mut input, stored_chunk_bytes)
+                .map_err(BackupError::io("read", &source))?;
 
             if let Some(cipher) = &self.cipher {
                 let position = ChunkPosition {
@@ -160,6 +171,33 @@ impl DamagedBackup {
             Some(_) => FileState::Damaged,
             None => state,
         })
+    }
+}
+
+/// A reader that returns zeros for a bad sector, so that the rest of the file is not lost with it.
+struct SectorReader<F> {
+    file: F,
+    offset: u64,
+    length: u64,
+}
+
+impl<F: FileExt> Read for SectorReader<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let sector_end = (self.offset + 1)
+            .next_multiple_of(SECTOR_BYTES)
+            .min(self.length);
+        let wanted = buffer.len().min((sector_end - self.offset) as usize);
+        let buffer = &mut buffer[..wanted];
+
+        let count = match self.file.read_at(buffer, self.offset) {
+            Err(error) if FailureKind::of_io(&error) == FailureKind::Corruption => {
+                buffer.fill(0);
+                wanted
+            }
+            result => result?,
+        };
+        self.offset += count as u64;
+        Ok(count)
     }
 }
 
@@ -221,4 +259,41 @@ fn list_files(backup: &Path) -> io::Result<Vec<String>> {
     names.push("raft/db/ACTIVE".to_owned());
     names.retain(|name| fs::metadata(backup.join(name)).is_ok_and(|file| file.is_file()));
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A file of ones, whose second sector cannot be read.
+    struct BadDisk;
+
+    impl FileExt for BadDisk {
+        fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+            if offset < 8192 && offset + buffer.len() as u64 > 4096 {
+                return Err(io::Error::from_raw_os_error(libc::EIO));
+            }
+            buffer.fill(1);
+            Ok(buffer.len())
+        }
+
+        fn write_at(&self, _buffer: &[u8], _offset: u64) -> io::Result<usize> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+    }
+
+    #[test]
+    fn bad_sector_costs_only_its_own_bytes() {
+        let mut reader = SectorReader {
+            file: BadDisk,
+            offset: 0,
+            length: 10_000,
+        };
+        let mut content = Vec::new();
+        reader.read_to_end(&mut content).unwrap();
+
+        let mut expected = vec![1_u8; 10_000];
+        expected[4096..8192].fill(0);
+        assert!(content == expected);
+    }
 }

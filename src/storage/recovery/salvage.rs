@@ -49,7 +49,7 @@ pub struct Report {
     pub(crate) faults: Vec<String>,
     pub(crate) losses: Vec<String>,
     /// Possible losses, which only the operator can confirm.
-    doubts: Vec<String>,
+    pub(crate) doubts: Vec<String>,
 }
 
 impl Report {

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::Outcome;
 use crate::directory::{is_inside, reject_docker};
 use swarm_manager::cli::output::print_line;
-use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::node::daemon::{adopt_address, start_remedy};
@@ -101,6 +101,10 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
     };
 
     let salvaged = stage_backup(args, target)?;
+    if let Some(manifest) = &salvaged.manifest {
+        warn_if_ca_passphrase_missing(manifest);
+    }
+
     let adopted = adopt_address(salvaged.staging.path(), &salvaged.managers)?;
     let mut addresses: Vec<String> = salvaged.managers.iter().map(ToString::to_string).collect();
     addresses.sort();
