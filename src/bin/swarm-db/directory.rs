@@ -12,7 +12,7 @@ use crate::verdict::check_backup;
 use swarm_manager::cli::passphrase::{PassphraseArgs, unseal};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{NodeKey, UnlockKey};
-use swarm_manager::raft::is_incomplete;
+use swarm_manager::raft::{is_diverged, is_incomplete};
 use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::backup::Passphrase;
 use swarm_manager::storage::dir::state_dir::{StateDir, is_backup};
@@ -88,8 +88,15 @@ impl Directory {
         })
     }
 
-    /// Prints a warning if the directory holds only the start of its group's history.
-    pub fn warn_if_incomplete(&self) {
+    /// Prints a warning if the directory differs from its group's state, or holds only the start of
+    /// its history.
+    pub fn warn_if_unreliable(&self) {
+        if is_diverged(self) {
+            eprintln!(
+                "warning: this manager's data differed from that of the majority; prefer the data \
+                 or a backup of another manager"
+            );
+        }
         if is_incomplete(self) {
             eprintln!(
                 "warning: this manager had not caught up after joining, so it lacks acknowledged \

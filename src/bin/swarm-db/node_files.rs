@@ -10,6 +10,7 @@ use swarm_manager::identity::pki::cert::Expiry;
 use swarm_manager::identity::{KeyFile, NodeKey, RootCa, UnlockKey, tls};
 use swarm_manager::node::daemon::check_settings;
 use swarm_manager::storage::dir::remedy::shell_word;
+use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 
 /// Checks the certificate chain, the keys, the settings and the manager list, and that
@@ -20,13 +21,22 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
 
     let certificates = dir.certificates();
     let key_file = KeyFile::new(&certificates, NodeKey::read(dir, unlock_keys)?.kek);
-    let error_context = |path: &std::path::Path| {
-        format!(
-            "cannot use {} (`swarm-db renew-certs {}` replaces it)",
-            path.display(),
-            shell_word(&dir.path().to_string_lossy())
+
+    // Changing a file of a backup would make a restore refuse it.
+    let (renewal, deletion) = if is_backup(dir.path()) {
+        (
+            "after a restore, `swarm-db renew-certs` replaces it".to_owned(),
+            "delete it after a restore",
+        )
+    } else {
+        let dir = shell_word(&dir.path().to_string_lossy());
+        (
+            format!("`swarm-db renew-certs {dir}` replaces it"),
+            "it can be deleted",
         )
     };
+    let error_context =
+        |path: &std::path::Path| format!("cannot use {} ({renewal})", path.display());
 
     let root_path = tls::root_path(&certificates);
     let roots = fs::read(&root_path).with_context(|| error_context(&root_path))?;
@@ -64,7 +74,6 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     }
 
     let path = dir.state_json();
-    remotes::load(&path)
-        .with_context(|| format!("cannot use {} (it can be deleted)", path.display()))?;
+    remotes::load(&path).with_context(|| format!("cannot use {} ({deletion})", path.display()))?;
     check_settings(dir)
 }

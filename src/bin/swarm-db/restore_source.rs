@@ -64,6 +64,8 @@ impl Source {
             "its manager had not caught up after joining; use a backup, or another manager's copy"
         );
 
+        state.warn_if_unreliable();
+
         let key = NodeKey::read(state.dir(), keys)?;
         let ring = key.ring()?;
         let scratch =

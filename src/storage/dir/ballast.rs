@@ -43,6 +43,11 @@ pub(crate) fn require_space(dir: &StateDir, needed: u64) -> Result<(), StateDirE
     state_dir::require_free(dir.path(), needed)
 }
 
+/// Returns the disk space that removing the file would free.
+pub(crate) fn held_bytes(dir: &StateDir) -> u64 {
+    path(dir.path()).metadata().map_or(0, |file| file.len())
+}
+
 /// Removes the file, and returns whether there was one.
 pub(super) fn release(dir: &StateDir) -> bool {
     fs::remove_file(path(dir.path())).is_ok()

@@ -23,7 +23,8 @@ use tempfile::TempDir;
 
 use super::crypto::seal::DekRing;
 use super::db::{Db, View};
-use super::dir::state_dir::{StateDir, StateDirError};
+use super::dir::ballast;
+use super::dir::state_dir::{StateDir, StateDirError, require_free};
 use super::log::{Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
 use super::records::RecordTable;
@@ -61,6 +62,10 @@ impl Inspection {
         ring: &DekRing,
         options: &RaftStoreOptions,
     ) -> Result<Inspection, OpenError> {
+        // Like a start, judge what is on the disk rather than in the page cache. This may fail on a
+        // read-only mount, which has no failed writes to hide.
+        let _ = super::log::evict_tail(&dir);
+
         let stores = ReadOnlyStores::open(&dir, ring, options)?;
         Ok(Inspection {
             dir,
@@ -81,6 +86,13 @@ impl Inspection {
         } else if let Err(error) = self.store() {
             self.stores.status = Err(OpenError::Other(error.to_string()));
         }
+    }
+
+    /// Fails if a manager would have to wait for disk space before it could start.
+    pub fn check_space(&self) -> Result<(), OpenError> {
+        let needed = recovery::space_needed_to_open(&self.dir)?;
+        let needed = needed.saturating_sub(ballast::held_bytes(&self.dir));
+        Ok(require_free(self.dir.path(), needed)?)
     }
 
     /// Returns whether the raft data is unusable because of corruption, rather than for a reason

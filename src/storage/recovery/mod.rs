@@ -121,7 +121,7 @@ impl RaftStores {
         options: &RaftStoreOptions,
     ) -> Result<RaftStores, OpenError> {
         debug_assert_eq!(dir.access(), Access::Exclusive);
-        require_space(dir)?;
+        ballast::require_space(dir, space_needed_to_open(dir)?)?;
         prepare_raft_dir(dir)?;
         super::log::evict_tail(dir)?;
         snapshot::install_at_startup(dir, ring, &options.db)?;
@@ -273,11 +273,11 @@ fn drop_corrupt_entries(
     Ok(true)
 }
 
-/// Checks that there is space to flush the database's WAL (`*.log`) and install a pending snapshot.
-fn require_space(dir: &StateDir) -> Result<(), OpenError> {
+/// Returns the free space that a start needs, to flush the database's WAL (`*.log`) and install a
+/// pending snapshot.
+pub(super) fn space_needed_to_open(dir: &StateDir) -> Result<u64, OpenError> {
     let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
-    let needed = unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN;
-    Ok(ballast::require_space(dir, needed)?)
+    Ok(unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN)
 }
 
 /// Copies the log to a new file and removes the others, which are corrupt or hold data sealed with

@@ -35,7 +35,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let key = NodeKey::read(&dir, &unlock_keys)?;
     let ring = key.ring()?;
     if let Ok(source) = crate::directory::Directory::open(&args.dir, &unlock_keys, None) {
-        source.warn_if_incomplete();
+        source.warn_if_unreliable();
     }
 
     let passphrase = args.passphrase.read()?;

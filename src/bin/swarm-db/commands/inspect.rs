@@ -60,7 +60,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         }
     }
 
-    inspection.warn_if_incomplete();
+    inspection.warn_if_unreliable();
     for warning in damage.into_iter().chain(inspection.warnings()) {
         report.startup.text += &format!("; warning: {warning}");
     }
@@ -116,6 +116,8 @@ fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupSta
                 "restored, but not recovered yet; {}",
                 Remedy::StartRestored.advice(path)
             );
+        } else if let Err(error) = inspection.check_space() {
+            startup.text = format!("intact, but a manager cannot start on this disk: {error}");
         } else if is_diverged(inspection) {
             startup.text = format!(
                 "readable, but differs from the other managers' data; {}",

@@ -58,6 +58,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         Err(error) => return report_open_error(&args.read, error),
     };
 
+    inspection.warn_if_unreliable();
     let verification = match &inspection.docker {
         Some(docker) => docker_verification(&docker.summary),
         None => verify_files(&inspection, &args.read.dir, &keys)?,
@@ -143,7 +144,12 @@ fn verify_files(
         match verdict::check_backup(inspection.dir().path()) {
             Ok(backup) => verification.parts.push(PartSummary {
                 part: Part::BackupFiles,
-                verified: backup.manifest.files.len() as u64,
+                verified: backup
+                    .manifest
+                    .files
+                    .iter()
+                    .filter(|file| file.is_needed())
+                    .count() as u64,
                 bytes: backup.header.bytes,
             }),
             Err(error) => {
