@@ -670,12 +670,10 @@ async fn launch(
     raft_config.is_fenced = stored.fence.record().is_raised();
     raft_config.incoming = Some(incoming.clone());
     raft_config.verify = verifier(config, store.clone());
-    raft_config.on_fatal = Arc::new({
+    raft_config.on_apply_failure = Arc::new({
         let dir = config.state_dir.view();
         let store = store.clone();
-        move |_: &str| {
-            verify::abort(&dir, &store);
-        }
+        move || verify::prepare_abort(&dir, &store)
     });
 
     let (transport, attach) = Transport::new(

@@ -5,7 +5,7 @@
 //!
 //! - before another copy of the state is given up, as when another manager is removed;
 //! - in the background after each start, so that a restart does not hide a known fault;
-//! - before a start that follows an abort, which is then refused if the database is corrupt.
+//! - before a start that follows a failed apply; it is refused if the database is corrupt.
 //!
 //! Corruption that a running manager finds is recorded in the database. The manager then reports
 //! the fault, transfers leadership and no longer counts towards the quorum of a removal. It keeps
@@ -20,6 +20,7 @@ use super::config::ManagerConfig;
 use crate::identity::keys::key_file::{KeyFile, KeyFileError};
 use crate::raft::{Verify, VerifyScope};
 use crate::runtime::blocking;
+use crate::storage::backup::throttle::IoThrottle;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::Db;
 use crate::storage::dir::safety::Marker;
@@ -37,23 +38,26 @@ const ABORT_MARKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Verifies the table files of a manager that has just started, and records any corruption. This
 /// runs in the background, so that a start takes no longer with a large database.
 pub(super) async fn verify_after_start(store: Store, stop: CancellationToken) {
-    let result = blocking(move || {
+    blocking(move || {
         let db = store.db();
-        db.table_files()?
-            .iter()
-            .take_while(|_| !stop.is_cancelled())
-            .try_for_each(|file| db.verify_table(file))
+        let mut throttle = IoThrottle::new(store);
+        for file in db.table_files().unwrap_or_default() {
+            if stop.is_cancelled() {
+                return;
+            }
+            if let Err(error) = db.verify_table(&file) {
+                tracing::warn!(%error, "database verification failed");
+            }
+            throttle.pause();
+        }
     })
     .await;
-
-    if let Err(error) = result {
-        tracing::warn!(%error, "database verification failed");
-    }
 }
 
-/// Aborts the process after a fatal error of the raft member, and has the next start verify the
-/// database.
-pub(super) fn abort(dir: &StateDir, store: &Store) -> ! {
+/// Has the next start verify the database. Called when the process is about to abort because it
+/// cannot apply an entry. Other aborts, such as for a failed write to the raft log, must not cost a
+/// manager with a harmless corrupt row its vote.
+pub(super) fn prepare_abort(dir: &StateDir, store: &Store) {
     if let Some(error) = store.db().corruption() {
         tracing::error!(%error, "manager cannot continue");
     }
@@ -66,11 +70,9 @@ pub(super) fn abort(dir: &StateDir, store: &Store) -> ! {
         let _ = sender.send(Marker::Aborted.set(&dir, ""));
     });
     let _ = receiver.recv_timeout(ABORT_MARKER_TIMEOUT);
-
-    std::process::abort()
 }
 
-/// Verifies the table files if the previous run has aborted.
+/// Verifies the table files if the previous run has aborted on a failed apply.
 ///
 /// A committed entry that needs a corrupt row can never be applied. Without this check, the manager
 /// would abort at that entry after every start, instead of refusing to start and naming a remedy.

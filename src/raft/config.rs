@@ -68,6 +68,8 @@ pub struct Config {
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
     pub on_fatal: OnFatal,
+    /// Called before `on_fatal`, if the failed thread is the apply thread.
+    pub on_apply_failure: Arc<dyn Fn() + Send + Sync>,
     /// Called at each poll. A corrupt member reports the fault and, if it leads, transfers
     /// leadership.
     pub corruption: CorruptionCheck,
@@ -96,6 +98,7 @@ impl Config {
             corruption: Arc::new(|| None),
             verify: Arc::new(|_| Ok(())),
             on_fatal: Arc::new(|_| std::process::abort()),
+            on_apply_failure: Arc::new(|| {}),
         }
     }
 

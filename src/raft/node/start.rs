@@ -63,7 +63,14 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
     let handle = node.handle();
     before_run(&handle);
 
-    let on_fatal = config.on_fatal.clone();
+    let on_fatal: OnFatal = {
+        let on_apply_failure = config.on_apply_failure.clone();
+        let on_fatal = config.on_fatal.clone();
+        Arc::new(move |cause: &str| {
+            on_apply_failure();
+            on_fatal(cause);
+        })
+    };
     let apply_thread = spawn_thread("apply", move || {
         supervise(
             || run_applier(&mut applier),

@@ -9,7 +9,7 @@ use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 /// A small file that records a fact about a node across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Marker {
-    /// The raft member has aborted. The next start verifies the database before it uses it.
+    /// The manager has aborted on a failed apply. The next start first verifies the database.
     Aborted,
     /// `--force-new-cluster` has been dealt with, and was given at every start since. The flag is
     /// ignored, because it may have been left in a unit file.
