@@ -253,10 +253,10 @@ async fn backups_of_0_5_0_are_restored() {
 fn assert_serves_replaced_host(node: &mut Swarmd) {
     assert_contains(&offline(node, "verify state --index"), "no corruption");
     for (table, detail) in [
-        ("awaited-volume", "missing on taemrsmqy3qvvamjw4q7yhhy1"),
+        ("awaited-volume", "missing on manager"),
         ("cluster-versions", "79 to 96"),
         ("drain-status", " done "),
-        ("replaced-keys", " taemrsmqy3qvvamjw4q7yhhy1 "),
+        ("replaced-keys", " manager "),
     ] {
         assert_contains(&offline(node, &format!("ls state {table}")), detail);
     }
