@@ -71,7 +71,7 @@ pub struct MemberView {
     pub stopped: bool,
     /// The member reports a storage fault; see [`Status::storage_error`].
     pub faulty: bool,
-    /// The voter lacks entries, and has stored none for a long time.
+    /// The voter lacks entries, and has stored none for a long time or reports that it cannot.
     pub stalled: bool,
     /// See [`RaftHealth::lossy_link`].
     pub lossy_link: bool,
@@ -477,7 +477,7 @@ impl Handle {
     /// Adds the stall to the last status of the raft thread, which replaces it when it resumes.
     fn report_own_stall(&self) {
         let mut status = self.shared.status.lock();
-        status.health.stalled_voters = vec![self.raft_id()];
+        status.health.stalled = true;
         for member in &mut status.members {
             member.stalled |= member.raft_id == self.raft_id();
         }

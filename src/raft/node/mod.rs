@@ -512,15 +512,17 @@ impl<L: LogStore> Node<L> {
         }
         RaftHealth {
             stalled_voters,
-            lossy_link: self.resignation.has_lossy_link(&*self.outbox),
+            stalled: self.disk_space.restriction().error.is_some() || self.watchdog.is_wedged(),
+            lossy_link: self
+                .resignation
+                .has_lossy_link(&self.members, &*self.outbox),
             diverged: self.divergence.is_set(),
         }
     }
 
     /// Returns whether a voter stores no entries, according to the leader or to the voter itself.
     fn is_stalled(&self, raft_id: u64) -> bool {
-        self.replication.stalled().contains(&raft_id)
-            || self.health_of(raft_id).stalled_voters.contains(&raft_id)
+        self.replication.stalled().contains(&raft_id) || self.health_of(raft_id).stalled
     }
 
     // Inputs
@@ -667,7 +669,7 @@ impl<L: LogStore> Node<L> {
                 }
                 Request::SnapshotProgress { raft_id, bytes } => {
                     self.learners.record_snapshot_progress(raft_id, bytes, now);
-                    self.replication.record_progress(raft_id);
+                    self.replication.record_chunk(raft_id, bytes);
                 }
                 Request::SnapshotSent { raft_id, status } => {
                     if status == SnapshotStatus::Finish {

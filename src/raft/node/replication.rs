@@ -11,10 +11,15 @@ use raft::{Progress, ProgressState, SnapshotStatus};
 
 use crate::raft::membership::Members;
 
-/// The time that a voter gets to install a snapshot. It sends no raft messages meanwhile.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The time that a voter gets to install a snapshot, during which it sends no raft messages.
+const INSTALL_TIME: Duration = Duration::from_secs(30);
+/// The additional time for each MiB of the snapshot.
+const INSTALL_TIME_PER_MIB: Duration = Duration::from_secs(2);
+/// The snapshots that count as progress while the match index does not grow. raft-rs would send
+/// them forever to a voter that loses or discards each one.
+const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
 
-/// The history of one voter since its last progress.
+/// The history of one voter since its match index last grew.
 #[derive(Default)]
 struct Follower {
     matched: u64,
@@ -26,15 +31,25 @@ struct Follower {
     /// The outcome of the last snapshot transfer.
     last_transfer: Option<SnapshotStatus>,
     is_transfer_running: bool,
+    /// The bytes that the running transfer has delivered.
+    snapshot_bytes: u64,
+    /// The transfers that have ended after delivering any data.
+    snapshot_attempts: u32,
+    /// The time allowed for installing the last snapshot.
+    install_timeout: Duration,
 }
 
 impl Follower {
     /// Returns whether a snapshot explains why the match index does not grow.
     fn is_receiving_snapshot(&self) -> bool {
+        if self.snapshot_attempts > SNAPSHOT_ATTEMPTS_MAX {
+            return false;
+        }
+
         match self.last_transfer {
             // The transport ends a transfer that hangs, so this wait has a bound.
             None => self.is_transfer_running,
-            Some(SnapshotStatus::Finish) => self.waited < INSTALL_TIMEOUT,
+            Some(SnapshotStatus::Finish) => self.waited < self.install_timeout,
             // raft-rs retries forever. A retry counts once the voter has stored a chunk.
             Some(SnapshotStatus::Failure) => false,
         }
@@ -93,8 +108,11 @@ impl Replication {
     ) {
         let follower = self.followers.entry(raft_id).or_default();
         if progress.matched > follower.matched || progress.matched >= last_index {
-            follower.matched = progress.matched;
-            self.record_progress(raft_id);
+            *follower = Follower {
+                matched: progress.matched,
+                ..Follower::default()
+            };
+            self.stalled.remove(&raft_id);
             return;
         }
 
@@ -111,25 +129,36 @@ impl Replication {
         }
     }
 
-    /// Records that a voter has stored entries or a chunk of a snapshot.
-    pub(crate) fn record_progress(&mut self, raft_id: u64) {
-        if let Some(follower) = self.followers.get_mut(&raft_id) {
-            *follower = Follower {
-                matched: follower.matched,
-                ..Follower::default()
-            };
+    /// Records that a voter has stored `bytes` of a snapshot.
+    pub(crate) fn record_chunk(&mut self, raft_id: u64, bytes: u64) {
+        let Some(follower) = self.followers.get_mut(&raft_id) else {
+            return;
+        };
+        follower.snapshot_bytes = bytes;
+
+        if follower.snapshot_attempts < SNAPSHOT_ATTEMPTS_MAX {
+            follower.waited = Duration::ZERO;
+            follower.waited_while_reachable = Duration::ZERO;
+            follower.last_transfer = None;
             self.stalled.remove(&raft_id);
         }
     }
 
     /// Records the end of a snapshot transfer.
     pub(crate) fn record_transfer(&mut self, raft_id: u64, status: SnapshotStatus) {
-        if status == SnapshotStatus::Finish {
-            self.record_progress(raft_id);
+        let Some(follower) = self.followers.get_mut(&raft_id) else {
+            return;
+        };
+        follower.last_transfer = Some(status);
+
+        let bytes = std::mem::take(&mut follower.snapshot_bytes);
+        if bytes > 0 || status == SnapshotStatus::Finish {
+            follower.snapshot_attempts = follower.snapshot_attempts.saturating_add(1);
         }
-        if let Some(follower) = self.followers.get_mut(&raft_id) {
-            follower.last_transfer = Some(status);
-        }
+
+        // A Docker Engine reports no chunks, so `waited` may include the whole transfer.
+        let mib = u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
+        follower.install_timeout = follower.waited + INSTALL_TIME + INSTALL_TIME_PER_MIB * mib;
     }
 
     /// Returns whether a voter, reachable or not, has made no progress for `limit`.
@@ -218,14 +247,30 @@ mod tests {
         assert!(voter.replication.is_stuck(VOTER, TIMEOUT));
 
         // The retry delivers a chunk and completes, but the installation hangs.
-        voter.replication.record_progress(VOTER);
+        voter.replication.record_chunk(VOTER, 10 << 20);
         assert!(!voter.is_stalled_after(60));
         voter
             .replication
             .record_transfer(VOTER, SnapshotStatus::Finish);
         voter.progress.become_probe();
-        assert!(!voter.is_stalled_after(299));
+        assert!(!voter.is_stalled_after(49));
         assert!(voter.is_stalled_after(1));
+    }
+
+    #[test]
+    fn snapshots_that_never_help_are_no_progress() {
+        for outcome in [SnapshotStatus::Failure, SnapshotStatus::Finish] {
+            let mut voter = Fixture::new();
+            voter.progress.become_snapshot(LAST_INDEX);
+            assert!(!voter.is_stalled_after(1));
+
+            // The third attempt is the last that counts, and six attempts take 30 s.
+            for attempt in 1..=12 {
+                voter.replication.record_chunk(VOTER, 1 << 20);
+                voter.replication.record_transfer(VOTER, outcome);
+                assert_eq!(voter.is_stalled_after(5), attempt >= 8, "{attempt}");
+            }
+        }
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(super) struct Resignation {
     doublings: u32,
     /// The earliest time of the next campaign.
     paused_until: Instant,
-    /// The voters that responded but stored nothing, and that no probe has reached since.
+    /// The voters that stored nothing before the resignation, and that no probe has reached since.
     suspect_links: BTreeSet<u64>,
     next_probe: Instant,
 }
@@ -88,7 +88,7 @@ impl Resignation {
         self.paused_until = now + election_timeout * PAUSE_TIMEOUTS;
         self.suspect_links = members
             .voters()
-            .filter(|id| responds(*id) && replication.is_stuck(*id, limit))
+            .filter(|id| replication.is_stuck(*id, limit))
             .collect();
         true
     }
@@ -125,9 +125,16 @@ impl Resignation {
         self.suspect_links.remove(&raft_id);
     }
 
-    /// Returns whether a suspect link carries small messages. A probe of a peer that is down fails
-    /// too, but says nothing about the link.
-    pub(crate) fn has_lossy_link(&self, outbox: &dyn Outbox) -> bool {
+    /// Returns whether this member's link seems to lose large messages.
+    pub(crate) fn has_lossy_link(&self, members: &Members, outbox: &dyn Outbox) -> bool {
+        // If probes reach a quorum, the fault is at the other end of the remaining links.
+        if self.suspect_links.is_empty()
+            || is_quorum(members, |id| !self.suspect_links.contains(&id))
+        {
+            return false;
+        }
+
+        // A probe of a peer that is down fails too, but says nothing about the link.
         self.suspect_links
             .iter()
             .any(|id| outbox.is_reachable(*id) != Some(false))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::{Cluster, Mechanism, Result, SECOND, Violation};
-use super::disk::Crash;
+use super::disk::{Crash, Fault};
 use crate::raft::Status;
 
 /// Starts `count` managers, of which host 0 leads.
@@ -126,5 +126,29 @@ fn only_possible_leader_returns_and_resigns_less_often() -> Result {
 
     cluster.hosts[0].loses_large_messages = false;
     assert!(commits_within(&mut cluster, 3)?);
+    Ok(())
+}
+
+#[test]
+fn former_leader_is_not_blamed_for_the_link_of_a_follower() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.hosts[1].partition = 1;
+    cluster.hosts[2].loses_large_messages = true;
+    assert!(!commits_within(&mut cluster, 18)?);
+    assert!(!status(&cluster, 0).is_leader);
+
+    cluster.hosts[1].partition = 0;
+    cluster.run(6 * SECOND)?;
+    assert!(!status(&cluster, 0).health.lossy_link);
+    Ok(())
+}
+
+#[test]
+fn follower_with_a_full_store_reports_its_stall_at_once() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.hosts[2].disk.lock().fault = Some(Fault::StoreFull);
+    assert!(commits_within(&mut cluster, 1)?);
+    cluster.run(SECOND)?;
+    assert!(status(&cluster, 2).health.stalled);
     Ok(())
 }

@@ -120,8 +120,8 @@ pub enum ManagerRemedy {
     )]
     CheckFollower,
     #[strum(
-        to_string = "check its network for a wrong MTU, which `ip link` shows; this warning ends \
-                     once large packets arrive"
+        to_string = "look for a wrong MTU with `ip link`, first there and then on the other \
+                     managers; this warning ends once large packets arrive"
     )]
     CheckMtu,
     #[strum(to_string = "start all managers with the same `--raft-tick`")]

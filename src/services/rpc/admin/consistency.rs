@@ -156,7 +156,9 @@ impl ConsistencyCheck {
 
     /// Runs one check. Returns the delay until the next one.
     async fn compare(&self, store: &Store) -> Result<Duration, String> {
-        let members = self.group.members().unwrap_or_default();
+        // A learner has copied the leader's state, or has none yet, so it must not tip the balance.
+        let mut members = self.group.members().unwrap_or_default();
+        members.retain(|member| !member.learner);
         if members.len() < 2 {
             return Ok(INTERVAL);
         }
@@ -573,6 +575,12 @@ mod tests {
     #[tokio::test]
     async fn diverged_follower_is_reported() {
         let group = Replicas::new().await;
+        let learner = MemberView {
+            raft_id: 4,
+            learner: true,
+            ..MemberView::default()
+        };
+        group.raft.members.lock().as_mut().unwrap().push(learner);
         rename_service_in_db(&group.replicas[2].store, "a", "altered");
         let (still_leader, report) = group.compare().await;
         assert_eq!((still_leader, report.outcome.as_str()), (true, "different"));
