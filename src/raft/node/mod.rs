@@ -294,7 +294,7 @@ impl<L: LogStore> Node<L> {
         for message in batch.messages {
             self.step_message(message, now);
         }
-        if self.rollback.has_diverged() {
+        if self.rollback.has_conflicting_log() {
             // A member whose log contradicts the group's must not lead.
             self.step_down();
         }
@@ -357,7 +357,7 @@ impl<L: LogStore> Node<L> {
     }
 
     fn campaign_if_allowed(&mut self, now: Instant) -> Result<(), Fatal> {
-        if self.rollback.has_diverged() || self.is_fenced() {
+        if self.rollback.has_conflicting_log() || self.is_fenced() {
             // This also abandons a campaign from before the fence.
             self.step_down();
         } else if !self.divergence.is_set() && !self.resignation.is_paused(now) {

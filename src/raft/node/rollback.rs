@@ -60,7 +60,7 @@ impl RollbackGuard {
     }
 
     /// Returns whether this member's log contradicts the group's.
-    pub(crate) fn has_diverged(&self) -> bool {
+    pub(crate) fn has_conflicting_log(&self) -> bool {
         self.lost == DIVERGED
     }
 
@@ -99,7 +99,7 @@ impl RollbackGuard {
     /// Returns whether a member whose log ends at `last_index` may step the message. Also records
     /// the loss if the message reveals one.
     pub(crate) fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
-        let allowed = !self.has_diverged() && self.check_lost_entries(message, last_index);
+        let allowed = !self.has_conflicting_log() && self.check_lost_entries(message, last_index);
         if !allowed && self.log_limiter.allow(now) {
             tracing::error!(last_index, error = self.error(), "ignoring raft messages");
         }
