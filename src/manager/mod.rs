@@ -16,6 +16,8 @@ pub mod recovery;
 pub(crate) mod restore;
 mod startup;
 mod terms;
+#[cfg(test)]
+mod tests;
 mod verify;
 pub(crate) mod wiring;
 

@@ -227,4 +227,36 @@ mod tests {
         }
         assert!(cancel.is_cancelled());
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn term_begins_only_on_a_leader() {
+        let (sender, mut leadership) = watch::channel(Leadership::Follower { leader: Some(2) });
+        let stop = CancellationToken::new();
+        let waiting = await_leadership(&mut leadership, &stop);
+        assert!(tokio::time::timeout(BACKOFF_MAX, waiting).await.is_err());
+
+        sender.send_replace(Leadership::Leader { term: 5 });
+        assert_eq!(await_leadership(&mut leadership, &stop).await, Some(5));
+
+        stop.cancel();
+        assert_eq!(await_leadership(&mut leadership, &stop).await, None);
+    }
+
+    // Another manager may have led in between, so the services must load their state again.
+    #[tokio::test(start_paused = true)]
+    async fn reelection_stops_the_services_and_waits_for_them() {
+        let (sender, mut leadership) = watch::channel(Leadership::Leader { term: 5 });
+        let cancel = CancellationToken::new();
+        let mut has_stopped = false;
+        let services = async {
+            sender.send_replace(Leadership::Leader { term: 7 });
+            cancel.cancelled().await;
+            has_stopped = true;
+            TermEnd::Cancelled
+        };
+
+        let term = while_leading(services, &mut leadership, 5, &cancel);
+        assert!(tokio::time::timeout(BACKOFF_MAX, term).await.is_ok());
+        assert!(has_stopped);
+    }
 }

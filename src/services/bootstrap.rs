@@ -259,6 +259,7 @@ fn ingress_network(config: &NetworkConfig) -> Network {
 mod tests {
     use super::*;
     use crate::api::roles::Role;
+    use crate::identity::keys::ca_key::is_encrypted;
     use crate::identity::testutil::TestCluster;
     use crate::services::keys::autolock;
     use crate::storage::By;
@@ -327,5 +328,45 @@ mod tests {
                 .iter()
                 .all(|node| node.role == NodeRole::Manager as i32)
         );
+    }
+
+    #[tokio::test]
+    async fn ca_key_is_never_stored_in_plaintext_and_later_changes_are_kept() {
+        let store = TestStore::new();
+        let node = TestCluster::new().node("first", Role::Manager);
+        let config = BootstrapConfig {
+            credentials: node.security.current(),
+            availability: Availability::Active,
+            network: Default::default(),
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            ca_passphrases: Arc::new(CaPassphrases::new(b"passphrase", b"")),
+            unlock_key: None,
+        };
+        ensure_initial_objects(&store, &config).await.unwrap();
+        let clusters = store.view(|view| view.find::<Cluster>(By::All)).unwrap();
+        assert!(is_encrypted(&clusters[0].root_ca().ca_key));
+
+        // An operator changes a setting, drains the manager and removes the ingress network.
+        let change = |tx: &mut Tx| -> Result<(), StoreError> {
+            let mut cluster = Cluster::clone(&clusters[0]);
+            cluster.spec.get_or_insert_default().orchestration = Some(OrchestrationConfig {
+                task_history_retention_limit: 42,
+            });
+            tx.update(cluster)?;
+
+            let mut node = Node::clone(&tx.get::<Node>("first")?.unwrap());
+            node.spec.get_or_insert_default().availability = Availability::Drain as i32;
+            tx.update(node)?;
+
+            let ingress = tx.find::<Network>(By::Name(INGRESS_NAME.to_owned()))?;
+            tx.delete::<Network>(&ingress[0].id)?;
+            Ok(())
+        };
+        store.update(change).await.unwrap();
+        let applied = store.applied();
+
+        ensure_initial_objects(&store, &config).await.unwrap();
+        assert_eq!(store.applied(), applied);
     }
 }

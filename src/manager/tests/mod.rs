@@ -1,0 +1,172 @@
+//! Tests of a single manager, on real files and without an agent.
+
+mod offline_renewal;
+mod probes;
+mod restore;
+mod startup;
+mod terms;
+mod verify;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use super::{Manager, ManagerConfig, ManagerError};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{Cluster, Node};
+use crate::identity::enroll::start::{StartOptions, load_or_create};
+use crate::identity::testutil::TestCluster;
+use crate::identity::{CaPassphrases, RootCa, SecurityConfig};
+use crate::raft::RecoveryRequest;
+use crate::services::server::{Listener, bind_remote};
+use crate::storage::dir::state_dir::StateDir;
+use crate::storage::{By, RaftStoreOptions, RaftStores, Store, StoreError, Tx};
+use crate::testutil::child::passed_in_own_process;
+
+/// The limit of each wait. Only a failing test reaches it.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs a test that starts a manager. It needs a process of its own, because a manager aborts its
+/// process if a failing test removes its files.
+fn in_own_process(test: impl Future<Output = ()>) {
+    if passed_in_own_process() {
+        return;
+    }
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(Box::pin(test));
+}
+
+async fn wait_until(description: &str, is_reached: impl Fn() -> bool) {
+    let start = Instant::now();
+    while !is_reached() {
+        assert!(start.elapsed() < TIMEOUT, "timed out: {description}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn listen() -> Listener {
+    bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap()
+}
+
+/// The identity, state directory and port of a manager, which outlast its restarts.
+struct Host {
+    dir: Arc<StateDir>,
+    security: Arc<SecurityConfig>,
+    remote: Listener,
+    temp: TempDir,
+}
+
+impl Host {
+    /// Creates the identity of a new cluster's first manager, but no raft data.
+    async fn new() -> Host {
+        let temp = TempDir::new().unwrap();
+        let dir = StateDir::open(temp.path().join("state")).unwrap();
+        let options = StartOptions::new(dir.path());
+        Host {
+            dir: Arc::new(dir),
+            security: Box::pin(load_or_create(&options)).await.unwrap(),
+            remote: listen().await,
+            temp,
+        }
+    }
+
+    /// Creates a cluster, and stops its manager.
+    async fn with_cluster() -> Host {
+        let host = Host::new().await;
+        stop(host.lead().await).await;
+        host
+    }
+
+    /// Sets the passphrases of the root CA key for the next start.
+    async fn set_passphrases(&mut self, current: &str, previous: &str) {
+        let passphrases = CaPassphrases::new(current.as_bytes(), previous.as_bytes());
+        let mut options = StartOptions::new(self.dir.path());
+        options.ca_passphrases = Arc::new(passphrases);
+        self.security = Box::pin(load_or_create(&options)).await.unwrap();
+    }
+
+    /// Returns the CA of the host's cluster.
+    fn authority(&self) -> TestCluster {
+        let credentials = self.security.current();
+        TestCluster {
+            root: RootCa::clone(credentials.root()),
+            id: credentials.cluster_id().to_owned(),
+        }
+    }
+
+    fn config(&self) -> ManagerConfig {
+        ManagerConfig {
+            state_dir: self.dir.clone(),
+            security: self.security.clone(),
+            remote: self.remote.duplicate().unwrap(),
+            advertise: self.remote.local_addr().unwrap(),
+            control_socket: self.temp.path().join("control.sock"),
+            control_group: None,
+            metrics: None,
+            ui: None,
+            raft_tick: Duration::from_secs(1),
+            raft_runtime: None,
+            heartbeat_ticks: 1,
+            election_ticks: 10,
+            availability: Availability::Active,
+            network: Default::default(),
+            can_bootstrap: true,
+            managers: Vec::new(),
+            backups: Default::default(),
+            notifier: None,
+            plugins: Default::default(),
+            plans: None,
+            autolock: false,
+            allow_engine_managers: false,
+            gossip: false,
+            renew: Default::default(),
+            stop: Default::default(),
+        }
+    }
+
+    async fn start(&self, request: Option<RecoveryRequest>) -> Result<Manager, ManagerError> {
+        Box::pin(Manager::start(self.config(), request)).await
+    }
+
+    /// Starts the manager, and waits until it leads a cluster that has its initial objects.
+    async fn lead(&self) -> Manager {
+        let manager = self.start(None).await.unwrap();
+        let leadership = manager.member().leadership();
+        wait_until("the manager leads", || leadership.borrow().term().is_some()).await;
+        wait_until("the cluster has a node", || {
+            let nodes = manager.store().view(|view| view.find::<Node>(By::All));
+            !nodes.unwrap().is_empty()
+        })
+        .await;
+        manager
+    }
+
+    /// Opens the raft data of the stopped manager.
+    fn open_stores(&self) -> RaftStores {
+        let ring = self.security.key_file().data_keys().unwrap();
+        RaftStores::open(&self.dir, &ring, &RaftStoreOptions::default()).unwrap()
+    }
+}
+
+/// Stops a manager, and waits until its background work has released the database.
+async fn stop(manager: Manager) {
+    let db = Arc::downgrade(&manager.store().db());
+    manager.stop().await.unwrap();
+    wait_until("the database is released", || db.strong_count() == 0).await;
+}
+
+fn stored_cluster(store: &Store) -> Arc<Cluster> {
+    let clusters = store.view(|view| view.find::<Cluster>(By::All));
+    clusters.unwrap().pop().unwrap()
+}
+
+async fn update_cluster(store: &Store, change: impl FnOnce(&mut Cluster) + Send) {
+    let update = move |tx: &mut Tx| -> Result<(), StoreError> {
+        let mut cluster = Cluster::clone(&tx.find::<Cluster>(By::All)?[0]);
+        change(&mut cluster);
+        tx.update(cluster).map(drop)
+    };
+    store.update(update).await.unwrap();
+}
