@@ -675,4 +675,40 @@ mod tests {
                 .authorize("/anything", &fixture.manager(), &HeaderMap::new());
         assert_eq!(unknown.unwrap_err().code(), Code::Unimplemented);
     }
+
+    #[test]
+    fn caller_of_another_epoch_is_refused_even_by_an_open_method() {
+        let fixture = Fixture::new();
+        let manager = fixture.manager();
+        let authorizer = fixture.authorizer.with_epoch(7);
+
+        for (named, expected) in [
+            (None, None),
+            (Some(7), None),
+            (Some(8), Some(Code::Unavailable)),
+        ] {
+            let headers = epoch::request((), named).metadata().clone().into_headers();
+            for path in [SESSION, ISSUE] {
+                let refusal = authorizer.authorize(path, &manager, &headers).err();
+                assert_eq!(refusal.map(|status| status.code()), expected, "{named:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn open_method_skips_neither_the_path_check_nor_a_failed_removal_check() {
+        let fixture = Fixture::new();
+        let worker = fixture.worker();
+        let unreadable = fixture.connection("unreadable", "swarm-worker", &fixture.cluster.id);
+        let authorizer = fixture
+            .authorizer
+            .with_path_check(|_, _, _| Err(Status::permission_denied("wrong path")));
+
+        for path in [SESSION, ISSUE] {
+            let result = authorizer.authorize(path, &worker, &HeaderMap::new());
+            assert_eq!(result.unwrap_err().message(), "wrong path");
+            let result = authorizer.authorize(path, &unreadable, &HeaderMap::new());
+            assert_eq!(result.unwrap_err().code(), Code::Unavailable);
+        }
+    }
 }

@@ -1,3 +1,4 @@
 //! Tests that span several identity modules.
 
 mod fuzz;
+mod key_files;
