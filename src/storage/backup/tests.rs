@@ -18,6 +18,7 @@ use crate::storage::log::RESTORED_MARKER;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::{StoreError, Table};
+use crate::testutil::syncs::assert_syncs;
 
 const NODE: &str = "node1";
 
@@ -739,4 +740,52 @@ async fn mirror_is_replaced_only_by_a_complete_copy() {
     assert_mirror_is(&first);
     mirror::update(swarm.path(), &second.path, &mut ignore_progress()).unwrap();
     assert_mirror_is(&second);
+}
+
+#[tokio::test]
+async fn backup_and_restore_sync_their_files_before_their_names() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    create_nodes(&store, 0, 1).await;
+
+    let directory = temp.path().join("backups");
+    let order = [
+        "swarm-node.key",
+        ".sst",
+        "raft/db/1",
+        "certificates",
+        BACKUP_FILE,
+        "backups",
+    ];
+    let backup = assert_syncs(&order, || back_up(&store, &directory, None)).unwrap();
+
+    let target = temp.path().join("state");
+    let order = [
+        "swarm-node.key",
+        "certificates",
+        ".sst",
+        "raft/db/1",
+        "raft/log",
+        "raft",
+        "state",
+    ];
+    assert_syncs(&order, || restore_to(&backup.path, None, &target)).unwrap();
+}
+
+#[tokio::test]
+async fn restore_refuses_a_database_at_another_index_or_of_a_newer_rocksdb() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    create_nodes(&store, 0, 1).await;
+    let mut backup = back_up(&store, &temp.path().join("backups"), None).unwrap();
+    let target = temp.path().join("state");
+
+    backup.header.applied += 1;
+    let error = restore(&backup, &target, &ring(), &mut ignore_progress()).unwrap_err();
+    assert!(error.to_string().contains("ends at entry"), "{error}");
+
+    backup.header.database_version = "999.0.0".to_owned();
+    let error = restore(&backup, &target, &ring(), &mut ignore_progress()).unwrap_err();
+    assert!(matches!(error, BackupError::NewerRocksDb { .. }), "{error}");
+    assert!(!target.exists());
 }

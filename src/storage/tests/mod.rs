@@ -4,6 +4,7 @@ mod applied;
 mod batches;
 mod corruption;
 mod costs;
+mod directories;
 mod model;
 mod records;
 mod rules;
