@@ -500,3 +500,44 @@ impl Refusal {
         Ok(refusal)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::node_status;
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn only_one_of_two_drains_that_were_planned_together_begins() {
+        let store = TestStore::new();
+        let options = Options::default();
+        let mut plans = Vec::new();
+        for id in ["first", "second"] {
+            let mut node = Node {
+                id: id.into(),
+                ..Node::default()
+            };
+            node.status.get_or_insert_default().state = node_status::State::Ready as i32;
+            let node = store.update(|tx| tx.create(node)).await.unwrap();
+            let plan = store.view(|view| Plan::new(view, &node, options, Now::system().wall));
+            plans.push((id, plan.unwrap()));
+        }
+
+        let mut refusals = Vec::new();
+        for (id, plan) in plans {
+            let response = store.update(move |tx: &mut Tx| begin(tx, id, options, plan));
+            refusals.push(response.await.unwrap().refusal);
+        }
+
+        assert_eq!(refusals[0], None);
+        let refusal = refusals[1].as_ref().expect("the second drain is refused");
+        assert!(
+            refusal
+                .reason
+                .contains("another node has just been drained")
+        );
+        assert!(refusal.retry_seconds > 0);
+        let second = store.view(|view| view.get::<Node>("second"));
+        assert!(!task::is_drained(&second.unwrap().unwrap()));
+    }
+}
