@@ -405,3 +405,69 @@ fn tracked_values(object: &Object) -> TrackedValues {
     }
     values
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::api::roles::Role;
+    use crate::api::types::Cluster;
+    use crate::identity::testutil::TestCluster;
+    use crate::identity::tls::connect::control_channel;
+    use crate::services::rpc::control::{ControlOptions, ControlService};
+    use crate::services::rpc::watch::WatchService;
+    use crate::services::testutil::group::FakeGroup;
+    use crate::storage::testutil::TestStore;
+
+    /// Serves the Control and Watch services. Each watch ends as soon as it is established.
+    fn serve(store: &TestStore) -> Channel {
+        let security = TestCluster::new().node("manager", Role::Manager).security;
+        let options = ControlOptions::default();
+        let control = ControlService::new(store.store(), security, FakeGroup::new(1), options);
+        let stopped = CancellationToken::new();
+        stopped.cancel();
+        let routes = control
+            .routes()
+            .add_service(WatchService::new(store.store(), stopped).server());
+
+        let socket = store.path().with_file_name("control.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let incoming = futures::stream::poll_fn(move |cx| {
+            let accepted = listener.poll_accept(cx);
+            accepted.map(|result| Some(result.map(|(stream, _)| stream)))
+        });
+        let server = tonic::transport::Server::builder().add_routes(routes);
+        tokio::spawn(server.serve_with_incoming(incoming));
+        control_channel(&socket)
+    }
+
+    #[tokio::test]
+    async fn subscribers_are_disconnected_when_events_are_lost() {
+        let store = TestStore::new();
+        let cluster = Cluster {
+            id: "cluster".into(),
+            ..Cluster::default()
+        };
+        store.update(|tx| tx.create(cluster)).await.unwrap();
+        let channel = serve(&store);
+        let log = EventLog::new();
+        let (_, mut subscriber) = log.subscribe();
+
+        // The recorder is at index 0, which the raft log no longer reaches.
+        let mut recorder = Recorder {
+            cluster_id: "cluster".into(),
+            ..Recorder::default()
+        };
+        store.proposer().compact(store.applied());
+        let status = recorder.run(&log, &channel).await.unwrap_err();
+        assert_eq!(status.code(), Code::OutOfRange, "{status}");
+
+        recorder.run(&log, &channel).await.unwrap_err();
+        assert!(matches!(
+            subscriber.try_recv(),
+            Err(broadcast::error::TryRecvError::Closed)
+        ));
+    }
+}

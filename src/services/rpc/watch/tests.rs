@@ -297,3 +297,11 @@ async fn slow_client_is_disconnected_and_can_resume() {
         assert_eq!(ids(next(&mut messages).await)[0], format!("{batch}-0"));
     }
 }
+
+#[test]
+fn gap_of_a_snapshot_is_reported_as_not_resumable() {
+    let gap = ResumeError::Live(RecvError::Lagged(Gap::Snapshot(90)));
+    let status = to_status(gap, 10);
+    assert_eq!(status.code(), Code::OutOfRange);
+    assert!(status.message().contains("versions 10 and 90"), "{status}");
+}
