@@ -17,7 +17,7 @@ export SWARMD_CONFIG = /dev/null
 
 .PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release audit
 .PHONY: deps deps-test deps-integration test-integration
-.PHONY: check unit bins smoke cluster engine store wire test-slow test-compat lint-workflows reference book
+.PHONY: check unit bins smoke cluster engine store wire test-slow test-compat mutants lint-workflows reference book
 
 help:
 	@echo "make demo         a cluster survives the loss of its leader, its quorum and its disks (no root, no Docker)"
@@ -34,6 +34,7 @@ help:
 	@echo "make try-stories  compare fresh stories with Docker (likewise: shrink-, verify-, replay-stories)"
 	@echo "make churn        constant change; fails unless memory and disk use level off"
 	@echo "make fuzz         coverage-guided fuzzing of each parser for FUZZ_SECONDS (300; TARGETS chooses some)"
+	@echo "make mutants      plant bugs in the path IN, or in the changes since BASE, and list those that no quick test finds"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
 	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
@@ -161,6 +162,21 @@ $(SOAK_TESTS): deps-integration
 
 fuzz: deps
 	scripts/fuzz $(TARGETS)
+
+# Each mutant costs a build and a run of the quick tests, so a whole directory needs a SHARD, such as 0/50.
+MUTANTS_DIFF = $(TARGET_DIR)/mutants.diff
+MUTANTS = $(foreach path,$(IN),--file '$(if $(filter %.rs,$(path)),$(path),$(path:/=)/**/*.rs)') \
+	$(if $(BASE),--in-diff $(MUTANTS_DIFF)) $(if $(SHARD),--shard $(SHARD) --sharding round-robin)
+
+# cargo-mutants changes a copy of the sources, which must not share this checkout's target directory.
+# It builds one crate at a time, because the library and its unit tests together need more than 8 GB.
+mutants:
+	@test -n "$(IN)$(BASE)" || { echo "usage: make mutants IN=PATH, or make mutants BASE=COMMIT" >&2; exit 2; }
+	@scripts/deps mutants
+	@mkdir -p $(TARGET_DIR)
+	$(if $(BASE),git diff --merge-base $(BASE) -- src >$(MUTANTS_DIFF))
+	env -u CARGO_TARGET_DIR $(CARGO) mutants --features failpoints --cargo-arg=--locked --cargo-arg=--jobs=1 \
+		--output $(TARGET_DIR) $(MUTANTS) $(if $(T),--cargo-arg=--lib -- $(T))
 
 churn: release
 	$(BINARIES)/swarm-bench churn --duration 12m --interval 800ms --dir $(TARGET_DIR)
