@@ -755,4 +755,41 @@ mod tests {
         let error = joined.expect("join is cancelled").err();
         assert!(matches!(error, Some(JoinGroupError::Stopped)));
     }
+
+    #[tokio::test]
+    async fn client_refuses_an_old_raft_id_and_a_manager_of_another_epoch() {
+        let node = TestCluster::new().node("node", Role::Manager);
+        let remote = crate::services::server::bind_remote("127.0.0.1:0".parse().unwrap());
+        let remote = remote.await.unwrap();
+        let advertise = remote.local_addr().unwrap();
+        let hello = Hello {
+            epoch: 1,
+            ..Hello::default()
+        };
+        let client = JoinClient {
+            security: &node.security,
+            advertise,
+            raft_id: 7,
+            hello: Some(&hello),
+            log: None,
+            allow_engine_managers: false,
+        };
+
+        // The group may list an ID whose log this node has lost.
+        assert!(!client.accepts_id(8, Some(8)));
+        assert!(client.accepts_id(9, Some(8)));
+        assert!(client.accepts_id(7, Some(7)));
+
+        let recovered = Capabilities {
+            epoch: Some(Epoch::new(2)),
+            ..Capabilities::default()
+        };
+        let stub = start_stub(&remote, &node.security, recovered, None).unwrap();
+        let error = client.request(&advertise.to_string()).await.err();
+        stub.stop().await;
+        assert!(
+            matches!(error, Some(JoinGroupError::OtherEpoch(_))),
+            "{error:?}"
+        );
+    }
 }
