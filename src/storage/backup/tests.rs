@@ -789,3 +789,25 @@ async fn restore_refuses_a_database_at_another_index_or_of_a_newer_rocksdb() {
     assert!(matches!(error, BackupError::NewerRocksDb { .. }), "{error}");
     assert!(!target.exists());
 }
+
+#[tokio::test]
+async fn mirror_is_written_and_removed_durably() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    create_nodes(&store, 0, 1).await;
+    let backup = back_up(&store, &temp.path().join("backups"), None).unwrap();
+    let swarm = temp.path().join("swarm");
+    fs::create_dir(&swarm).unwrap();
+
+    let order = [BACKUP_FILE, ".partial", "swarmd-backup"];
+    assert_syncs(&order, || {
+        mirror::update(&swarm, &backup.path, &mut ignore_progress())
+    })
+    .unwrap();
+
+    // A demoted manager must not keep the cluster's keys.
+    let dir = StateDir::open(temp.path().join("state")).unwrap();
+    mirror::set_swarm_dir(&dir, &swarm).unwrap();
+    assert_syncs(&["swarm", "safety"], || mirror::remove(&dir));
+    assert_eq!(fs::read_dir(&swarm).unwrap().count(), 0);
+}
