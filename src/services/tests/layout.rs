@@ -238,3 +238,14 @@ fn only_the_schema_and_client_code_name_the_statuses_of_a_service() {
     ];
     assert_confined(r"(?-u)\b(update|job)_status\b", &owners);
 }
+
+#[test]
+fn raft_never_reads_the_time_of_day() {
+    for (module, code) in sources() {
+        if is_within(&module, "crate::raft") {
+            for clock in ["SystemTime", "time::now", "Timestamp::now", "Clock"] {
+                assert!(!code.contains(clock), "{module} uses {clock}");
+            }
+        }
+    }
+}
