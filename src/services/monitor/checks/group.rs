@@ -270,7 +270,9 @@ pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) 
     let raft = checks.facts.raft_status();
     let name = &member.name;
 
-    if member.reachable && !member.learner && member.stalled {
+    // A storage fault, such as a full disk, has a finding that gives the cause.
+    let is_explained = member.fault() == Fault::Storage && !member.diverged;
+    if member.reachable && !member.learner && member.stalled && !is_explained {
         let voters = raft.members.iter().filter(|member| !member.learner);
         let storing = QuorumStatus::of(voters.map(|voter| voter.reachable && !voter.stalled));
         let severity = critical_if(!storing.has_quorum());
