@@ -288,74 +288,6 @@ fn writes_resume_after_a_full_disk() {
 mod counted {
     use super::*;
 
-    /// A thousand objects updated a million times use at most three times their size plus 256 MiB.
-    /// A scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
-    /// proportion.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_state_directory_stays_small() {
-        const OBJECTS: usize = 1000;
-        const UPDATES: usize = 1_000_000;
-        const ALLOWANCE_BYTES: u64 = 256 << 20;
-        let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
-        let mut options = RaftStoreOptions::default();
-        options.log.file_bytes = scale(options.log.file_bytes);
-        options.log.purge_bytes = scale(options.log.purge_bytes);
-        options.db.write_buffer_bytes = scale(options.db.write_buffer_bytes as u64) as usize;
-        options.db.wal_bytes = scale(options.db.wal_bytes);
-        let dir = tempfile::tempdir().unwrap();
-        let manager = Manager::start_with(dir.path(), &options, |config| {
-            config.log_bytes_max = scale(config.log_bytes_max);
-        });
-        manager.wait_until_leader().await;
-        let mut batch = manager.store.batch();
-        // Incompressible data.
-        let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
-        let object = |number: usize| ConfigObject {
-            id: format!("{number:025}"),
-            spec: Some(ConfigSpec {
-                annotations: Some(Annotations {
-                    name: format!("config-{number}"),
-                    ..Default::default()
-                }),
-                data: noise[rand::random_range(0..noise.len() - 600)..][..600].to_vec(),
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        for number in 0..OBJECTS {
-            let new = object(number);
-            let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
-            created.await.unwrap();
-        }
-        let started = Instant::now();
-        for number in 0..scaled(UPDATES) {
-            let mut changed = object(number % OBJECTS);
-            let updated = batch.update::<_, StoreError>(|tx| {
-                let stored = tx.get::<ConfigObject>(&changed.id)?;
-                changed.meta = stored.and_then(|stored| stored.meta);
-                tx.update(changed).map(drop)
-            });
-            updated.await.unwrap();
-        }
-        batch.commit().await.unwrap();
-        let elapsed = started.elapsed();
-        manager.stop().await;
-        let live_bytes = OBJECTS as u64 * object(0).encoded_len() as u64;
-        let (used_bytes, allowed_bytes) = (
-            bytes_on_disk(dir.path()),
-            3 * live_bytes + scale(ALLOWANCE_BYTES),
-        );
-        let log_and_db_bytes =
-            ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
-        println!(
-            "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; updates took {elapsed:?}"
-        );
-        assert!(
-            used_bytes <= allowed_bytes,
-            "{used_bytes} bytes, {allowed_bytes} allowed: {log_and_db_bytes:?}"
-        );
-    }
-
     /// History reads that race with compaction and purging return correct entries or `Compacted`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn history_reads_race_safely_with_purges() {
@@ -522,5 +454,82 @@ mod counted {
             check_after_kill(dir.path(), &acknowledged);
         }
         println!("{} acknowledged writes, all present", acknowledged.len());
+    }
+}
+
+mod integration {
+    use super::*;
+
+    mod counted {
+        use super::*;
+
+        /// 1,000 objects updated a million times use at most three times their size plus 256 MiB.
+        /// A scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
+        /// proportion.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        #[ignore = "needs 100,000 updates: make test-integration"]
+        async fn the_state_directory_stays_small() {
+            const OBJECTS: usize = 1000;
+            const UPDATES: usize = 1_000_000;
+            const ALLOWANCE_BYTES: u64 = 256 << 20;
+            let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
+            let mut options = RaftStoreOptions::default();
+            options.log.file_bytes = scale(options.log.file_bytes);
+            options.log.purge_bytes = scale(options.log.purge_bytes);
+            options.db.write_buffer_bytes = scale(options.db.write_buffer_bytes as u64) as usize;
+            options.db.wal_bytes = scale(options.db.wal_bytes);
+            let dir = tempfile::tempdir().unwrap();
+            let manager = Manager::start_with(dir.path(), &options, |config| {
+                config.log_bytes_max = scale(config.log_bytes_max);
+            });
+            manager.wait_until_leader().await;
+            let mut batch = manager.store.batch();
+            // Incompressible data.
+            let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
+            let object = |number: usize| ConfigObject {
+                id: format!("{number:025}"),
+                spec: Some(ConfigSpec {
+                    annotations: Some(Annotations {
+                        name: format!("config-{number}"),
+                        ..Default::default()
+                    }),
+                    data: noise[rand::random_range(0..noise.len() - 600)..][..600].to_vec(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            for number in 0..OBJECTS {
+                let new = object(number);
+                let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
+                created.await.unwrap();
+            }
+            let started = Instant::now();
+            for number in 0..scaled(UPDATES) {
+                let mut changed = object(number % OBJECTS);
+                let updated = batch.update::<_, StoreError>(|tx| {
+                    let stored = tx.get::<ConfigObject>(&changed.id)?;
+                    changed.meta = stored.and_then(|stored| stored.meta);
+                    tx.update(changed).map(drop)
+                });
+                updated.await.unwrap();
+            }
+            batch.commit().await.unwrap();
+            let elapsed = started.elapsed();
+            manager.stop().await;
+            let live_bytes = OBJECTS as u64 * object(0).encoded_len() as u64;
+            let (used_bytes, allowed_bytes) = (
+                bytes_on_disk(dir.path()),
+                3 * live_bytes + scale(ALLOWANCE_BYTES),
+            );
+            let log_and_db_bytes =
+                ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
+            println!(
+                "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; updates took {elapsed:?}"
+            );
+            assert!(
+                used_bytes <= allowed_bytes,
+                "{used_bytes} bytes, {allowed_bytes} allowed: {log_and_db_bytes:?}"
+            );
+        }
     }
 }
