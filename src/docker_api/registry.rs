@@ -125,7 +125,8 @@ struct Repository {
 
 impl Repository {
     /// Contacts the registry and, if it requires a token, obtains one with the credentials.
-    /// Without a `name`, the client is one of the API's root.
+    /// Without a repository `name`, the result addresses the API's root, which serves to test a
+    /// login.
     async fn open(domain: &str, name: Option<&str>, mut auth: RegistryAuth) -> Result<Repository> {
         // Fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();

@@ -263,6 +263,7 @@ pub(crate) async fn update_address(
             return Ok(());
         }
 
+        // Other members may have moved too, so prefer the addresses that they have announced.
         let others: Vec<String> = members
             .members()
             .filter(|other| other.raft_id != member.raft_id())
@@ -273,6 +274,8 @@ pub(crate) async fn update_address(
             })
             .collect();
 
+        // A leader changes the configuration itself, and any other member asks its peers. Even
+        // after a success, pause and let the next round confirm the change.
         let attempt = async {
             if let Some(own) = own
                 && (is_leader || !others.is_empty())

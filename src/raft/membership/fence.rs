@@ -152,7 +152,8 @@ impl Fence {
         }
     }
 
-    /// Returns whether the member has had no leader for longer than an election takes.
+    /// Returns whether the member has had no leader since it started, or for longer than an
+    /// election takes.
     pub(crate) fn is_leaderless(&self) -> bool {
         self.election_rounds == 0
     }

@@ -213,6 +213,8 @@ pub(super) async fn receive(
     blocking(move || store_chunk(&mut partial, &incoming, chunk)).await
 }
 
+/// Appends a chunk to the partly received snapshot in `slot`. The snapshot is taken out of the slot
+/// and put back only if more chunks are due, so an error discards that transfer.
 fn store_chunk(
     slot: &mut Option<PartialSnapshot>,
     incoming: &Incoming,
@@ -228,6 +230,7 @@ fn store_chunk(
             return Ok(());
         }
         Some(partial) if chunk.offset == partial.received => partial,
+        // A new transfer replaces any unfinished one.
         None if chunk.offset == 0 => {
             *slot = None;
             let metadata = chunk.message.and_then(|message| message.snapshot?.metadata);

@@ -234,7 +234,7 @@ pub(crate) struct TaskScan {
     pub is_unstable: bool,
     /// Whether a current task is on its way to running or, in a job, to completion.
     pub is_advancing: bool,
-    /// A current task that [`is_slow`].
+    /// A current task that is stuck while starting, or whose node is down.
     pub slow: Option<Arc<Task>>,
     /// A current task that has not been told to start.
     pub prepared: Option<Arc<Task>>,
@@ -359,7 +359,8 @@ impl TaskScan {
     }
 }
 
-/// Returns whether a task is one of [`Progress::active`].
+/// Returns true unless a task was told to stop, or is a job task that has completed or belongs to
+/// an earlier run.
 pub(crate) fn is_active(task: &Task, service: &Service) -> bool {
     task::is_runnable(task)
         && !task::is_completed_job_task(task)

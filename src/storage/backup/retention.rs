@@ -169,12 +169,12 @@ fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, 
     Ok(backups)
 }
 
-/// Removes complete backups, and returns their paths.
+/// Removes backups such that a crash cannot leave a half-deleted one that looks complete.
 fn remove_complete(
     directory: &Path,
     backups: Vec<ListedBackup>,
 ) -> Result<Vec<PathBuf>, BackupError> {
-    // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
+    // Mark them all as partial before any file is deleted.
     let mut renamed = Vec::new();
     for backup in &backups {
         let partial = directory.join(backup.name.partial().to_string());

@@ -558,6 +558,7 @@ fn report_doubts(
     current_from: u64,
     report: &mut Report,
 ) -> Result<(), StoreError> {
+    // Collect the name of each object that has a name record, by ID.
     let has_names = !matches!(table, Table::Task | Table::Resource);
     let mut indexed = BTreeMap::new();
     if has_names {
@@ -573,6 +574,8 @@ fn report_doubts(
             .extend(read.err().map(|error| error.to_string()));
     }
 
+    // Cross off each object that has a row. An old row without a name record may be that of a
+    // deleted object.
     let mut unconfirmed = 0_u64;
     let mut unindexed = Vec::new();
     each_object(view, table, |row, object| {
@@ -587,6 +590,7 @@ fn report_doubts(
         Ok(())
     })?;
 
+    // The remaining names have no row.
     let missing = indexed.values().map(|name| name.escape_debug().to_string());
     report.doubt_objects(
         table,

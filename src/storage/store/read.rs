@@ -425,6 +425,7 @@ impl Reader<'_> {
         };
         let stored = stored.iter().map(Vec::as_slice);
 
+        // Apply the overlay's changes to the stored keys. An entry without an owner is a deletion.
         let mut changed = self.overlay_index(&value).peekable();
         if changed.peek().is_none() {
             return stored.map(id_of).collect();

@@ -568,11 +568,15 @@ impl State {
         for config in service.spec.iter().flat_map(|spec| &spec.ports) {
             ports.remove(&published_port(config));
         }
+
+        // Another service may request one of them later, so check again when requests change.
         if !ports.is_empty() {
             self.queue
                 .park(Key::Predecessor(old_id.clone()), Wait::PortRequests);
         }
 
+        // Keep the contested ports: those that have left the service's endpoint too, and that have
+        // a second holder.
         for config in service.endpoint.iter().flat_map(|endpoint| &endpoint.ports) {
             ports.remove(&published_port(config));
         }
@@ -581,6 +585,7 @@ impl State {
             return None;
         }
 
+        // Find the services that request them.
         let mut claims = Vec::new();
         for (other, _) in self.services.values() {
             for config in other.spec.iter().flat_map(|spec| &spec.ports) {

@@ -131,7 +131,9 @@ fn allowance(mut totals: Vec<u64>, limit: u64) -> Option<u64> {
     None
 }
 
-/// Divides a stack's allowance among the kinds of content, given the bytes `held` of each.
+/// Divides the bytes of history that a stack may keep, given those that it now holds. Change
+/// records are served first, then old specs, then the data of deleted secrets and configs. Up to a
+/// quarter is reserved for each of the last two.
 fn divide(allowance: u64, held: ByContent<u64>) -> ByContent<u64> {
     let data_min = held.data.min(allowance / 4);
     let specs_min = held.specs.min(allowance / 4);

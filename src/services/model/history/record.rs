@@ -41,7 +41,7 @@ struct Edit {
 }
 
 impl Edit {
-    /// Returns the effect of one change as clients see it.
+    /// Returns the object before and after one write to the store, in the form that clients see.
     fn of(tx: &Tx, change: &Change) -> Result<Edit, StoreError> {
         let (before, after) = match change.action {
             Action::Create => (None, Some(&change.object)),

@@ -929,9 +929,9 @@ impl Homes {
         uses.collect()
     }
 
-    /// Returns the entries of `service` for a volume that a replica may follow. If the replica is
-    /// one of several, it follows only the slot with its own number, except that all readers can
-    /// follow a single writer or job.
+    /// Returns the slots of `service` whose copy of `volume` can decide the node of the replica in
+    /// `facts`. Normally that is only the slot with the replica's own number. Any slot can if the
+    /// replica is single or a job, or if it only reads and `service` is single, a job or removed.
     fn entries_to_follow(
         &self,
         service: &str,

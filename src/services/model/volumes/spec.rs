@@ -255,7 +255,8 @@ pub(crate) enum Overlap {
 impl Overlap {
     /// Returns the rollout in which a service's tasks overlap; the update if they do in both.
     pub(crate) fn of(spec: &ServiceSpec) -> Option<Overlap> {
-        // The label `require` makes every rollout stop-first.
+        // With the label `swarmmanager.volume-affinity=require`, an old task always stops before
+        // its replacement starts.
         if Affinity::labelled(spec) == Some(Affinity::Require) {
             return None;
         }

@@ -48,6 +48,8 @@ impl ControlService {
         .await
     }
 
+    /// Replaces the cluster's spec. Planning a change of the root CA is asynchronous, so it happens
+    /// between two transactions: one reads the cluster, and the other rechecks and writes it.
     pub(super) async fn update_cluster(
         &self,
         request: Request<UpdateClusterRequest>,
@@ -104,6 +106,7 @@ impl ControlService {
                     abort_rotation(&mut cluster, spec.ca_config().force_rotate);
                 }
 
+                // Store the spec, and rotate the join tokens and the unlock key as requested.
                 warn_if_heartbeat_reset(&cluster, &spec);
                 warn_if_snapshots_requested(&cluster, &spec);
                 cluster.spec = Some(with_volume_affinity(without_signing_ca(spec), &cluster));

@@ -54,8 +54,11 @@ struct Merger {
 }
 
 impl Merger {
+    /// Returns the next batch of lines. Once the source has ended and all lines are released,
+    /// returns its error, or `None` if it had none.
     async fn next(&mut self) -> Result<Option<Vec<LogMessage>>, Status> {
         while self.end.is_none() {
+            // Wait for more lines, but only until a deadline if some are being held back.
             let item = if self.held.lines.is_empty() {
                 self.source.next().await
             } else {
@@ -74,6 +77,7 @@ impl Merger {
                 None => self.end = Some(Ok(())),
             }
 
+            // Over the memory limit, release the earliest lines without waiting.
             if self.held.bytes > self.held_bytes_max {
                 return Ok(Some(self.held.release_down_to(self.held_bytes_max / 2)));
             }

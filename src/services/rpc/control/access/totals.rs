@@ -123,17 +123,20 @@ fn service_amounts(service: &Service) -> Vec<(Total, i128)> {
     amounts
 }
 
-/// Returns the amounts of a service whose tasks have `spec`. Both of its specs count where they take
-/// memory. Otherwise each service in turn could be made large and then small again.
+/// Returns how much of each quota a service uses if its tasks have `spec`. Its current and previous
+/// specs both count where they take memory. Otherwise each service in turn could be made large and
+/// then small again.
 fn amounts_with(service: &Service, spec: &ServiceSpec) -> Vec<(Total, i128)> {
     let Tasks { count, bytes_each } = Tasks::of(spec);
     let specs = names::specs(service);
     let spec_bytes: usize = specs.map(|spec| Tasks::of(spec).bytes_each).sum();
 
+    // Each slot keeps a stopped task per restart attempt, so that a new leader can count them.
     let attempts = spec.task().restart().max_attempts;
     let attempts = attempts.min(RETAINED_ATTEMPTS_MAX) as usize;
     let attempt_bytes = attempts * bytes_each.max(STOPPED_TASK_BYTES_MIN);
 
+    // The number of tasks whose volume mounts count towards the quota.
     let mounting = if task::is_global(service) {
         1
     } else {
