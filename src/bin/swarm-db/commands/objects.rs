@@ -85,7 +85,7 @@ impl Kind {
             (Kind::Pairs, _) => line.detail.clone(),
             // The record of a node, such as a drain, keeps the node ID in its name, as `get` needs
             // it.
-            (Kind::Records(_), Some(host)) => {
+            (Kind::Records(_), Some(host)) if hostnames.find_in(&line.detail).is_none() => {
                 format!("{host}: {}", hostnames.replace_ids(&line.detail))
             }
             _ => hostnames.replace_ids(&line.detail),
