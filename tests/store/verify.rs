@@ -201,21 +201,28 @@ fn inspect_refuses_a_bad_bit_in_a_table_file_of_any_family() {
         member.create_service();
     }
     member.stores.db.flush().expect("flush db");
-    let tables = member.stores.db.table_files().expect("list table files");
     drop(member);
-    assert!(tables.iter().any(|table| table.family == ColumnFamily::Idx));
+
+    // RocksDB may rewrite a file until it closes, and may leave one behind that it does not use.
+    let unused = verify(temp.path(), &ring).expect("verify").notes.concat();
+    let mut tables: Vec<PathBuf> = read_files(&temp.path().join("raft/db"))
+        .into_keys()
+        .collect();
+    tables.retain(|file| path_text(file).ends_with(".sst") && !unused.contains(path_text(file)));
+    // The local records, the objects and the indexes each have a file.
+    assert!(tables.len() >= 3, "{tables:?}");
 
     for table in tables {
-        let intact = fs::read(&table.path).expect("read file");
+        let intact = fs::read(&table).expect("read file");
         let mut corrupt = intact.clone();
         corrupt[10] ^= 1;
-        fs::write(&table.path, corrupt).expect("write file");
+        fs::write(&table, corrupt).expect("write file");
 
         let output = swarm_db(&["inspect", path_text(temp.path())]);
         assert_eq!(output.status.code(), Some(EXIT_CORRUPT), "{table:?}");
-        assert_contains(&stdout(&output), path_text(&table.path));
+        assert_contains(&stdout(&output), path_text(&table));
         assert_contains(&stdout(&output), "swarm-db salvage");
-        fs::write(&table.path, intact).expect("write file");
+        fs::write(&table, intact).expect("write file");
     }
 }
 

@@ -79,6 +79,10 @@ fn restarted_follower_reports_a_corrupt_table_and_aborts_only_once() {
     let mut nodes = start_managers_with_sst_files(3);
     let leader = leader_of(&nodes);
     nodes.rotate_left(leader);
+
+    // RocksDB may rewrite a new table file after the next write. Only then is the file cold.
+    nodes[0].ctl(&["config", "create", "later", "/proc/version"]);
+    wait_applied(&nodes);
     nodes[2].kill();
     corrupt_sst_file(&nodes[2]);
 

@@ -28,6 +28,8 @@ enum Damage {
 }
 
 impl Damage {
+    const ALL: [Damage; 3] = [Damage::Flip, Damage::Truncate, Damage::Delete];
+
     /// Damages a file in place, so that a hard link to the file would be damaged too.
     fn apply(self, file: &Path) {
         let mut content = fs::read(file).unwrap();
@@ -43,7 +45,12 @@ impl Damage {
 }
 
 /// Calls `check` with each file of `dir` damaged in each way. Asserts that `others` do not change.
-fn for_each_damage(dir: &Path, others: &[&Path], mut check: impl FnMut(&Path, Damage)) {
+fn for_each_damage(
+    dir: &Path,
+    others: &[&Path],
+    damages: &[Damage],
+    mut check: impl FnMut(&Path, Damage),
+) {
     let read_others = || -> Vec<Files> { others.iter().map(|other| read_files(other)).collect() };
     let others_before = read_others();
     let intact = read_files(dir);
@@ -55,7 +62,7 @@ fn for_each_damage(dir: &Path, others: &[&Path], mut check: impl FnMut(&Path, Da
     assert!(read_others() == others_before, "another copy shares a file");
 
     for (file, content) in &intact {
-        for damage in [Damage::Flip, Damage::Truncate, Damage::Delete] {
+        for &damage in damages {
             if content.is_empty() && damage != Damage::Delete {
                 continue;
             }
@@ -140,7 +147,7 @@ fn inspect_agrees_with_a_start() {
     let (mut node, backup, sealed) = create_copies();
     let dir = node.state_dir();
 
-    for_each_damage(&dir, &[&backup, &sealed], |file, _| {
+    for_each_damage(&dir, &[&backup, &sealed], &Damage::ALL, |file, damage| {
         let damaged = read_files(&dir);
         let verdict = swarm_db("inspect", &[&dir]);
         assert!(read_files(&dir) == damaged, "inspect has changed a file");
@@ -158,17 +165,23 @@ fn inspect_agrees_with_a_start() {
         }
 
         let verdict = output_text(&verdict);
+        // A compaction does not read a table's filter, so it can remove a bad bit there unnoticed.
+        let is_compacted_away =
+            || damage == Damage::Flip && file.extension() == Some("sst".as_ref()) && !file.exists();
         node.spawn();
         wait_for("the manager exits or reports corruption", TIMEOUT, || {
             let is_running = node.is_running();
             let log = node.read_log().join("\n");
-            if is_running && !log.contains("database is corrupt") {
+            if is_running && !log.contains("database is corrupt") && !is_compacted_away() {
                 return Err(format!("{verdict}\n{log}"));
             }
             Ok(())
         });
         node.kill();
 
+        if is_compacted_away() {
+            return assert_usable(&dir, "");
+        }
         match follow_remedy(&verdict, &dir, file) {
             // The log and the database make up for each other, so no config may be lost.
             Ok(_) => assert_usable(&dir, ""),
@@ -180,9 +193,9 @@ fn inspect_agrees_with_a_start() {
     });
 }
 
-fn check_each_file_of_backup(backup: &Path, others: &[&Path]) {
+fn check_each_file_of_backup(backup: &Path, others: &[&Path], damages: &[Damage]) {
     let mut lost_with_a_table = Vec::new();
-    for_each_damage(backup, others, |file, damage| {
+    for_each_damage(backup, others, damages, |file, damage| {
         let temp = tempfile::tempdir().unwrap();
         let target = temp.path().join("state");
         let damaged = read_files(backup);
@@ -223,13 +236,28 @@ fn check_each_file_of_backup(backup: &Path, others: &[&Path]) {
 #[test]
 fn verify_agrees_with_the_restore_of_a_backup() {
     let (node, backup, sealed) = create_copies();
-    check_each_file_of_backup(&backup, &[&node.state_dir(), &sealed]);
+    check_each_file_of_backup(&backup, &[&node.state_dir(), &sealed], &Damage::ALL);
+}
+
+/// Each command derives the key anew, which is slow, so each kind of damage has its own test.
+fn check_encrypted_backup(damage: Damage) {
+    let (node, backup, sealed) = create_copies();
+    check_each_file_of_backup(&sealed, &[&node.state_dir(), &backup], &[damage]);
 }
 
 #[test]
-fn verify_agrees_with_the_restore_of_an_encrypted_backup() {
-    let (node, backup, sealed) = create_copies();
-    check_each_file_of_backup(&sealed, &[&node.state_dir(), &backup]);
+fn verify_agrees_with_the_restore_of_an_encrypted_backup_with_a_bad_bit() {
+    check_encrypted_backup(Damage::Flip);
+}
+
+#[test]
+fn verify_agrees_with_the_restore_of_an_encrypted_backup_with_a_truncated_file() {
+    check_encrypted_backup(Damage::Truncate);
+}
+
+#[test]
+fn verify_agrees_with_the_restore_of_an_encrypted_backup_with_a_deleted_file() {
+    check_encrypted_backup(Damage::Delete);
 }
 
 #[test]
