@@ -10,8 +10,10 @@ TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
 BINARIES = $(TARGET_DIR)/release
 # The programs that users run. Only the benchmarks and tests build swarm-bench.
 PROGRAMS = swarmd swarmctl swarm-db
-# The test programs that Cargo builds only when they are named.
-INTEGRATION_TESTS = --test cluster --test engine
+# Cargo's --tests and --all-targets would omit the programs of `make test-integration`.
+ALL_TESTS = --lib --bins --test '*'
+# --benches includes the unit tests.
+ALL_TARGETS = $(ALL_TESTS) --benches
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
@@ -71,7 +73,7 @@ demo: deps
 	@$(TARGET_DIR)/debug/demo
 
 check: deps
-	$(CARGO) check $(DEV) --all-targets $(INTEGRATION_TESTS)
+	$(CARGO) check $(DEV) $(ALL_TARGETS)
 
 # Compiling the library and its unit tests at once would need more than 8 GB, so they take turns.
 test: deps-test
@@ -79,8 +81,8 @@ test: deps-test
 	$(CARGO) test $(DEV) --no-fail-fast -- --quiet
 
 test-integration: deps-integration
-	$(CARGO) test $(DEV) --no-run $(INTEGRATION_TESTS)
-	@scripts/test integration --tests $(INTEGRATION_TESTS)
+	$(CARGO) test $(DEV) --no-run --test '*'
+	@scripts/test integration $(ALL_TESTS)
 
 # Without T, these run their share of `make test` or `make test-integration`. T selects from all tiers.
 SELECTED = $(if $(T),-- --include-ignored $(T))
@@ -106,10 +108,10 @@ MEMORY_TESTS = test(/^security::(flood|roles)::/)
 
 # The last part checks that the newest Engine stays within the manager's limits for a worker.
 test-slow: deps-integration
-	$(CARGO) nextest run $(DEV) --tests $(INTEGRATION_TESTS) --no-run
+	$(CARGO) nextest run $(DEV) $(ALL_TESTS) --no-run
 	$(CARGO) nextest run $(DEV) --features jemalloc --test cluster --no-run
 	@$(PARTS) "scripts/test slow --features jemalloc --test cluster -E '$(MEMORY_TESTS)'" \
-		"scripts/test slow --tests --test cluster -E 'not $(MEMORY_TESTS)'" \
+		"scripts/test slow $(ALL_TESTS) -E 'not (binary(engine) or $(MEMORY_TESTS))'" \
 		$(foreach third,1 2 3,"scripts/compat/newer-engine --partition hash:$(third)/3") \
 		"SWARM_COMPAT_SUITE=sid scripts/compat/newer-engine worker::"
 
@@ -140,7 +142,7 @@ SOAK_PARTS = $(SOAK_TESTS) churn
 # This package keeps its assertions. The dependencies are those of `make release`.
 OUR_RELEASE = --config profile.release.package.swarm-manager
 SOAK_BUILD = $(RELEASE) $(OUR_RELEASE).debug-assertions=true $(OUR_RELEASE).overflow-checks=true \
-	--lib --test smoke --test store $(INTEGRATION_TESTS)
+	--lib --test smoke --test store --test cluster --test engine
 
 soak: deps-integration release
 	$(CARGO) nextest run $(DEV) $(SOAK_BUILD) --no-run
@@ -228,7 +230,7 @@ lint: doc
 	@scripts/deps lint
 	shellcheck $(SHELL_SCRIPTS)
 	$(CARGO) fmt --check
-	$(CARGO) clippy $(DEV) --all-targets $(INTEGRATION_TESTS) -- -D warnings
+	$(CARGO) clippy $(DEV) $(ALL_TARGETS) -- -D warnings
 
 lint-workflows:
 	@bash -c 'source scripts/lib/clients.sh; conda_install actionlint 1.7; "$$cache/actionlint-1.7/bin/actionlint"'

@@ -34,4 +34,5 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: make lint lint-workflows
       - run: make test
+        timeout-minutes: 45
       - run: make test-integration
