@@ -20,6 +20,8 @@ jobs:
     container:
       image: buildpack-deps:bookworm
       options: --privileged --cgroupns=host --init
+    env:
+      SWARM_TEST_REQUIRE_ALL: 1
     steps:
       - uses: actions/checkout@v5
         with:

@@ -771,21 +771,6 @@ mod tests {
         assert!(started.elapsed() <= Duration::from_secs(2));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn follower_forwards_for_ten_thousand_nodes() {
-        let (limited, started) = (limited(), Instant::now());
-        let mut sessions = Vec::new();
-        for number in 0..10_000 {
-            let caller = worker(&number.to_string());
-            let session = start(&limited, &caller, SESSION, whole(frame(&()))).await;
-            sessions.push(session.unwrap());
-            let code = call(&limited, &caller, HEARTBEAT, frame(&())).await;
-            assert_eq!(code, Code::Ok);
-        }
-        assert!(sessions.iter().all(|session| code(session) == Code::Ok));
-        assert_eq!(started.elapsed(), Duration::ZERO);
-    }
-
     #[test]
     fn worker_connection_has_a_stream_for_every_call() {
         let calls = worker_methods().map(|method| limits_of(method.path).calls);
@@ -810,5 +795,25 @@ mod tests {
                 assert_ne!(code, Code::Internal);
             }
         });
+    }
+
+    mod integration {
+        use super::*;
+
+        #[tokio::test(start_paused = true)]
+        #[ignore = "heavy: make test-integration"]
+        async fn follower_forwards_for_ten_thousand_nodes() {
+            let (limited, started) = (limited(), Instant::now());
+            let mut sessions = Vec::new();
+            for number in 0..10_000 {
+                let caller = worker(&number.to_string());
+                let session = start(&limited, &caller, SESSION, whole(frame(&()))).await;
+                sessions.push(session.unwrap());
+                let code = call(&limited, &caller, HEARTBEAT, frame(&())).await;
+                assert_eq!(code, Code::Ok);
+            }
+            assert!(sessions.iter().all(|session| code(session) == Code::Ok));
+            assert_eq!(started.elapsed(), Duration::ZERO);
+        }
     }
 }

@@ -49,10 +49,15 @@ fn cost_of_update(replicas: u64) -> Duration {
     cost
 }
 
-#[test]
-fn update_cost_is_linear() {
-    let small = cost_of_update(300);
-    let large = cost_of_update(1_200);
-    // Linear growth gives a factor of 4, and quadratic growth 16.
-    assert!(large < small * 8, "{small:?}, {large:?}");
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn update_cost_is_linear() {
+        let small = cost_of_update(300);
+        let large = cost_of_update(1_200);
+        // Linear growth gives a factor of 4, and quadratic growth 16.
+        assert!(large < small * 8, "{small:?}, {large:?}");
+    }
 }

@@ -136,30 +136,6 @@ fn drain_converges() {
 }
 
 #[test]
-fn job_converges() {
-    Scenario {
-        mode: Mode::ReplicatedJob(ReplicatedJob {
-            max_concurrent: 2,
-            total_completions: 5,
-        }),
-        is_job: true,
-        event: |world| set_node(world, "n2", NodeState::Ready, Availability::Drain),
-        running_max: 2,
-        running_per_node_max: 2,
-        check_final_state: |world| {
-            let tasks = world.tasks();
-            let complete = tasks
-                .iter()
-                .filter(|task| task::observed_state(task) == COMPLETE);
-            let slots: Vec<u64> = complete.map(|task| task.slot).collect();
-            let distinct: BTreeSet<u64> = slots.iter().copied().collect();
-            assert_eq!((slots.len(), distinct.len()), (5, 5), "{}", world.trace);
-        },
-    }
-    .run_with_leader_change_at_every_step();
-}
-
-#[test]
 fn global_service_converges() {
     Scenario {
         mode: Mode::Global(GlobalService {}),
@@ -173,21 +149,6 @@ fn global_service_converges() {
         running_per_node_max: 1,
         check_final_state: |world| {
             assert_eq!(nodes_of_tasks_in(world, RUNNING), ["n2", "n3", "n4"])
-        },
-    }
-    .run_with_leader_change_at_every_step();
-}
-
-#[test]
-fn global_job_converges() {
-    Scenario {
-        mode: Mode::GlobalJob(GlobalJob {}),
-        is_job: true,
-        event: |world| set_node(world, "n4", NodeState::Ready, Availability::Active),
-        running_max: 4,
-        running_per_node_max: 1,
-        check_final_state: |world| {
-            assert_eq!(nodes_of_tasks_in(world, COMPLETE), ["n1", "n2", "n3", "n4"])
         },
     }
     .run_with_leader_change_at_every_step();
@@ -227,4 +188,49 @@ fn scale_down_converges() {
         },
     }
     .run_with_leader_change_at_every_step();
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn job_converges() {
+        Scenario {
+            mode: Mode::ReplicatedJob(ReplicatedJob {
+                max_concurrent: 2,
+                total_completions: 5,
+            }),
+            is_job: true,
+            event: |world| set_node(world, "n2", NodeState::Ready, Availability::Drain),
+            running_max: 2,
+            running_per_node_max: 2,
+            check_final_state: |world| {
+                let tasks = world.tasks();
+                let complete = tasks
+                    .iter()
+                    .filter(|task| task::observed_state(task) == COMPLETE);
+                let slots: Vec<u64> = complete.map(|task| task.slot).collect();
+                let distinct: BTreeSet<u64> = slots.iter().copied().collect();
+                assert_eq!((slots.len(), distinct.len()), (5, 5), "{}", world.trace);
+            },
+        }
+        .run_with_leader_change_at_every_step();
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn global_job_converges() {
+        Scenario {
+            mode: Mode::GlobalJob(GlobalJob {}),
+            is_job: true,
+            event: |world| set_node(world, "n4", NodeState::Ready, Availability::Active),
+            running_max: 4,
+            running_per_node_max: 1,
+            check_final_state: |world| {
+                assert_eq!(nodes_of_tasks_in(world, COMPLETE), ["n1", "n2", "n3", "n4"])
+            },
+        }
+        .run_with_leader_change_at_every_step();
+    }
 }

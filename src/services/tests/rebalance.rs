@@ -90,58 +90,6 @@ fn rebalance_until_done(world: &mut World, leader_changes: &[usize]) -> (usize, 
     panic!("rebalancing does not finish\n{}", world.trace);
 }
 
-/// A dry run plans four moves. They then run two at a time, across leader changes.
-#[test]
-fn a_new_node_gets_its_share() {
-    let stop_first = UpdateConfig {
-        order: UpdateOrder::StopFirst as i32,
-        parallelism: 0,
-        ..update_config()
-    };
-    // Two concurrent moves add at most two running tasks. With stop-first they remove at most two.
-    for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
-        let mut world = start_world(update);
-        let plan = request_rebalance(&world, 2, /* dry_run */ true);
-        assert_eq!(
-            (plan.moves.len(), plan.started, plan.in_progress),
-            (4, 0, 0)
-        );
-        assert!(plan.moves.iter().all(|planned| planned.to_node == "n3"));
-        world.settle();
-        assert_eq!(running_per_node(&world), [6, 6, 0]);
-
-        let (fewest, most, steps) = rebalance_until_done(&mut world, &[]);
-        assert_eq!(running_per_node(&world), [4, 4, 4], "{}", world.trace);
-        assert!(
-            fewest >= fewest_allowed && most <= most_allowed,
-            "{fewest} {most}"
-        );
-        let tasks = world.tasks();
-        let moved = tasks.iter().filter_map(|task| reason_of(task));
-        assert!(moved.filter(|(reason, _)| *reason == "rebalance").count() >= 4);
-        let status = world
-            .get::<Service>("web")
-            .and_then(|service| service.update_status);
-        assert_eq!(status, None, "a rebalance must not start a service update");
-
-        // Repeat with leader changes at two successive steps. To save time, `first` is always even.
-        for first in (0..steps).step_by(2) {
-            let mut world = start_world(update);
-            let (fewest, most, _) = rebalance_until_done(&mut world, &[first, first + 1]);
-            assert_eq!(
-                running_per_node(&world),
-                [4, 4, 4],
-                "{first}\n{}",
-                world.trace
-            );
-            assert!(
-                fewest >= fewest_allowed && most <= most_allowed,
-                "{fewest} {most}"
-            );
-        }
-    }
-}
-
 /// The running tasks satisfy the new constraint, so they are not updated and their specs lack it.
 /// A move must obey it all the same.
 #[test]
@@ -205,41 +153,99 @@ fn move_keeps_old_task_if_the_new_one_exits_at_once() {
     }
 }
 
-/// Drains both nodes that have replicas. With stop-first, one replica runs throughout.
-#[test]
-fn drain_survives_a_leader_change_at_every_step() {
-    for (start_first, allowed) in [(false, 1..=REPLICAS), (true, REPLICAS..=2 * REPLICAS)] {
-        let options = drain::Options {
-            start_first,
-            ..Default::default()
-        };
-        let run = |leader_changes: &[usize]| {
-            let mut world = start_world(Some(update_config()));
-            for id in ["n1", "n2"] {
-                let mut node: Node = world.get(id).unwrap();
-                node.spec
-                    .get_or_insert_default()
-                    .set_availability(Availability::Drain);
-                world.update(|tx| {
-                    tx.update(node)?;
-                    drain::begin(tx, id, options, Availability::Active)
+mod integration {
+    use super::*;
+
+    /// Drains both nodes that have replicas. With stop-first, one replica runs throughout.
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn drain_survives_a_leader_change_at_every_step() {
+        for (start_first, allowed) in [(false, 1..=REPLICAS), (true, REPLICAS..=2 * REPLICAS)] {
+            let options = drain::Options {
+                start_first,
+                ..Default::default()
+            };
+            let run = |leader_changes: &[usize]| {
+                let mut world = start_world(Some(update_config()));
+                for id in ["n1", "n2"] {
+                    let mut node: Node = world.get(id).unwrap();
+                    node.spec
+                        .get_or_insert_default()
+                        .set_availability(Availability::Drain);
+                    world.update(|tx| {
+                        tx.update(node)?;
+                        drain::begin(tx, id, options, Availability::Active)
+                    });
+                }
+                let steps = world.run_with_leader_changes(leader_changes, |world, _| {
+                    let running: usize = running_per_node(world).iter().sum();
+                    assert!(allowed.contains(&running), "{}", world.trace);
                 });
+                assert_eq!(
+                    running_per_node(&world),
+                    [0, 0, REPLICAS],
+                    "{}",
+                    world.trace
+                );
+                assert_eq!(world.get::<Service>("web").unwrap().update_status, None);
+                steps
+            };
+            for step in 0..run(&[]) {
+                run(&[step]);
             }
-            let steps = world.run_with_leader_changes(leader_changes, |world, _| {
-                let running: usize = running_per_node(world).iter().sum();
-                assert!(allowed.contains(&running), "{}", world.trace);
-            });
-            assert_eq!(
-                running_per_node(&world),
-                [0, 0, REPLICAS],
-                "{}",
-                world.trace
-            );
-            assert_eq!(world.get::<Service>("web").unwrap().update_status, None);
-            steps
+        }
+    }
+
+    /// A dry run plans four moves. They then run two at a time, across leader changes.
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn a_new_node_gets_its_share() {
+        let stop_first = UpdateConfig {
+            order: UpdateOrder::StopFirst as i32,
+            parallelism: 0,
+            ..update_config()
         };
-        for step in 0..run(&[]) {
-            run(&[step]);
+        // Two concurrent moves add at most two running tasks. With stop-first they remove at most two.
+        for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
+            let mut world = start_world(update);
+            let plan = request_rebalance(&world, 2, /* dry_run */ true);
+            assert_eq!(
+                (plan.moves.len(), plan.started, plan.in_progress),
+                (4, 0, 0)
+            );
+            assert!(plan.moves.iter().all(|planned| planned.to_node == "n3"));
+            world.settle();
+            assert_eq!(running_per_node(&world), [6, 6, 0]);
+
+            let (fewest, most, steps) = rebalance_until_done(&mut world, &[]);
+            assert_eq!(running_per_node(&world), [4, 4, 4], "{}", world.trace);
+            assert!(
+                fewest >= fewest_allowed && most <= most_allowed,
+                "{fewest} {most}"
+            );
+            let tasks = world.tasks();
+            let moved = tasks.iter().filter_map(|task| reason_of(task));
+            assert!(moved.filter(|(reason, _)| *reason == "rebalance").count() >= 4);
+            let status = world
+                .get::<Service>("web")
+                .and_then(|service| service.update_status);
+            assert_eq!(status, None, "a rebalance must not start a service update");
+
+            // Repeat with leader changes at two successive steps. To save time, `first` is always even.
+            for first in (0..steps).step_by(2) {
+                let mut world = start_world(update);
+                let (fewest, most, _) = rebalance_until_done(&mut world, &[first, first + 1]);
+                assert_eq!(
+                    running_per_node(&world),
+                    [4, 4, 4],
+                    "{first}\n{}",
+                    world.trace
+                );
+                assert!(
+                    fewest >= fewest_allowed && most <= most_allowed,
+                    "{fewest} {most}"
+                );
+            }
         }
     }
 }

@@ -154,30 +154,6 @@ fn stop_first_update_stays_within_limits() {
 }
 
 #[test]
-fn start_first_update_stays_within_limits() {
-    Scenario {
-        order: UpdateOrder::StartFirst,
-        image: "v2",
-        limits: Limits { down: 0, extra: 1 },
-        final_state: UpdateState::Completed,
-        final_image: "v2",
-    }
-    .run_with_leader_change_at_every_step();
-}
-
-#[test]
-fn stop_first_rollback_stays_within_limits() {
-    Scenario {
-        order: UpdateOrder::StopFirst,
-        image: "fails",
-        limits: Limits { down: 1, extra: 0 },
-        final_state: UpdateState::RollbackCompleted,
-        final_image: "v1",
-    }
-    .run_with_leader_change_at_every_step();
-}
-
-#[test]
 fn start_first_rollback_stays_within_limits() {
     Scenario {
         order: UpdateOrder::StartFirst,
@@ -289,5 +265,35 @@ fn new_leader_does_not_rerun_completed_task() {
         let ids: Vec<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
         assert_eq!(ids, ["task000000"]);
         world.change_leader();
+    }
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn start_first_update_stays_within_limits() {
+        Scenario {
+            order: UpdateOrder::StartFirst,
+            image: "v2",
+            limits: Limits { down: 0, extra: 1 },
+            final_state: UpdateState::Completed,
+            final_image: "v2",
+        }
+        .run_with_leader_change_at_every_step();
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn stop_first_rollback_stays_within_limits() {
+        Scenario {
+            order: UpdateOrder::StopFirst,
+            image: "fails",
+            limits: Limits { down: 1, extra: 0 },
+            final_state: UpdateState::RollbackCompleted,
+            final_image: "v1",
+        }
+        .run_with_leader_change_at_every_step();
     }
 }

@@ -51,19 +51,24 @@ mod tests {
 
     use super::*;
 
-    proptest! {
-        #[test]
-        fn numbers_follow_the_ids(ids in proptest::collection::vec("[a-c]{1,70}", 1..200)) {
-            let mut order = IdOrder::default();
-            for id in ids {
-                let id: Arc<str> = id.into();
-                if order.numbers.contains_key(&id) {
-                    continue;
+    mod integration {
+        use super::*;
+
+        proptest! {
+            #[test]
+            #[ignore = "heavy: make test-integration"]
+            fn numbers_follow_the_ids(ids in proptest::collection::vec("[a-c]{1,70}", 1..200)) {
+                let mut order = IdOrder::default();
+                for id in ids {
+                    let id: Arc<str> = id.into();
+                    if order.numbers.contains_key(&id) {
+                        continue;
+                    }
+                    if order.insert(&id).is_none() {
+                        order.renumber().for_each(drop);
+                    }
+                    prop_assert!(order.numbers.values().is_sorted_by(|a, b| a < b));
                 }
-                if order.insert(&id).is_none() {
-                    order.renumber().for_each(drop);
-                }
-                prop_assert!(order.numbers.values().is_sorted_by(|a, b| a < b));
             }
         }
     }

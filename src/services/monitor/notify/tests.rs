@@ -194,19 +194,6 @@ fn finding_that_cannot_be_checked_is_not_cleared() {
 }
 
 #[test]
-fn tracked_findings_are_bounded_and_make_room_for_new_ones() {
-    let mut manager = Manager::new();
-    let mut crowd = Observation::new(Role::Leader);
-    crowd.findings = Vec::from_iter((0..2 * TRACKED_MAX).map(|n| Finding {
-        check: n.to_string(),
-        ..finding("warning", "a")
-    }));
-    assert_eq!(manager.watch(&crowd, 20).len(), TRACKED_MAX);
-    let lines = manager.watch(&seeing(Role::Leader, &["late"]), 2 * MINUTE);
-    assert_eq!(lines.last().unwrap(), "15s warning late");
-}
-
-#[test]
 fn rollback_is_sent_once_and_survives_the_loss_of_its_leader() {
     let mut leading = Observation::new(Role::Leader);
     leading.rollbacks.push(Rollback {
@@ -407,4 +394,22 @@ async fn errors_of_receivers_have_the_cause_but_no_token() {
         test_error(Some(&url), Some("echo TOKEN >&2; exit 3")).await,
         "--notify-command: exit status: 3"
     );
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn tracked_findings_are_bounded_and_make_room_for_new_ones() {
+        let mut manager = Manager::new();
+        let mut crowd = Observation::new(Role::Leader);
+        crowd.findings = Vec::from_iter((0..2 * TRACKED_MAX).map(|n| Finding {
+            check: n.to_string(),
+            ..finding("warning", "a")
+        }));
+        assert_eq!(manager.watch(&crowd, 20).len(), TRACKED_MAX);
+        let lines = manager.watch(&seeing(Role::Leader, &["late"]), 2 * MINUTE);
+        assert_eq!(lines.last().unwrap(), "15s warning late");
+    }
 }

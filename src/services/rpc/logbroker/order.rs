@@ -221,26 +221,32 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn long_logs_are_merged_in_bounded_memory() {
-        const LINE_BYTES: usize = 64 << 10;
-        let received = Arc::new(AtomicUsize::new(0));
-        let counter = received.clone();
-        // Task b arrives 20 lines late.
-        let source = stream::iter(0..1000).map(move |n| {
-            counter.fetch_add(2, Ordering::Relaxed);
-            let mut lines = vec![line("a", n + 20), line("b", n)];
-            for line in &mut lines {
-                line.data.resize(LINE_BYTES, 0);
+    mod integration {
+        use super::*;
+
+        #[tokio::test(start_paused = true)]
+        #[ignore = "heavy: make test-integration"]
+        async fn long_logs_are_merged_in_bounded_memory() {
+            const LINE_BYTES: usize = 64 << 10;
+            let received = Arc::new(AtomicUsize::new(0));
+            let counter = received.clone();
+            // Task b arrives 20 lines late.
+            let source = stream::iter(0..1000).map(move |n| {
+                counter.fetch_add(2, Ordering::Relaxed);
+                let mut lines = vec![line("a", n + 20), line("b", n)];
+                for line in &mut lines {
+                    line.data.resize(LINE_BYTES, 0);
+                }
+                Ok(lines)
+            });
+            let (mut batches, mut times) =
+                (by_time(source.boxed(), false, HELD_BYTES_MAX), Vec::new());
+            while let Some(batch) = batches.try_next().await.unwrap() {
+                let held = received.load(Ordering::Relaxed) - times.len();
+                assert!(held <= HELD_BYTES_MAX / LINE_BYTES + 2, "{held}");
+                times.extend(batch.iter().map(|line| line.timestamp.unwrap().seconds));
             }
-            Ok(lines)
-        });
-        let (mut batches, mut times) = (by_time(source.boxed(), false, HELD_BYTES_MAX), Vec::new());
-        while let Some(batch) = batches.try_next().await.unwrap() {
-            let held = received.load(Ordering::Relaxed) - times.len();
-            assert!(held <= HELD_BYTES_MAX / LINE_BYTES + 2, "{held}");
-            times.extend(batch.iter().map(|line| line.timestamp.unwrap().seconds));
+            assert!(times.len() == 2000 && times.is_sorted());
         }
-        assert!(times.len() == 2000 && times.is_sorted());
     }
 }

@@ -55,33 +55,38 @@ fn deploy_of_a_small_stack_writes_few_rows() {
     }
 }
 
-#[test]
-fn only_a_burst_of_services_is_placed_in_batches() {
-    let mut runner = ScriptRunner::new();
-    runner.execute("cluster hosts=3").unwrap();
-    let store = runner.sim.managers.store.store();
-    let placed = || {
-        let tasks = store.view(|view| view.find::<Task>(By::All)).unwrap();
-        tasks.iter().filter(|task| is_placed(task)).count()
-    };
-    // Returns the number of tasks that still lack a node shortly after another deploy.
-    let mut service_count = 0;
-    let mut deploy = |runner: &mut ScriptRunner| {
-        service_count += 1;
-        let script = format!("deploy s{service_count} replicas=1\nwait 25ms");
-        runner.execute(&script).unwrap();
-        service_count - placed()
-    };
+mod integration {
+    use super::*;
 
-    let waiting: Vec<usize> = (0..130).map(|_| deploy(&mut runner)).collect();
-    assert_eq!(waiting[..99], [0; 99]);
-    // A burst that goes on is placed every half second.
-    let largest_batch = waiting.iter().max().unwrap();
-    assert!((15..=22).contains(largest_batch), "{waiting:?}");
-    // Its last services do not wait that long.
-    runner.execute("wait 50ms").unwrap();
-    assert_eq!(placed(), 130);
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn only_a_burst_of_services_is_placed_in_batches() {
+        let mut runner = ScriptRunner::new();
+        runner.execute("cluster hosts=3").unwrap();
+        let store = runner.sim.managers.store.store();
+        let placed = || {
+            let tasks = store.view(|view| view.find::<Task>(By::All)).unwrap();
+            tasks.iter().filter(|task| is_placed(task)).count()
+        };
+        // Returns the number of tasks that still lack a node shortly after another deploy.
+        let mut service_count = 0;
+        let mut deploy = |runner: &mut ScriptRunner| {
+            service_count += 1;
+            let script = format!("deploy s{service_count} replicas=1\nwait 25ms");
+            runner.execute(&script).unwrap();
+            service_count - placed()
+        };
 
-    runner.execute("wait 1s").unwrap();
-    assert_eq!(deploy(&mut runner), 0);
+        let waiting: Vec<usize> = (0..130).map(|_| deploy(&mut runner)).collect();
+        assert_eq!(waiting[..99], [0; 99]);
+        // A burst that goes on is placed every half second.
+        let largest_batch = waiting.iter().max().unwrap();
+        assert!((15..=22).contains(largest_batch), "{waiting:?}");
+        // Its last services do not wait that long.
+        runner.execute("wait 50ms").unwrap();
+        assert_eq!(placed(), 130);
+
+        runner.execute("wait 1s").unwrap();
+        assert_eq!(deploy(&mut runner), 0);
+    }
 }

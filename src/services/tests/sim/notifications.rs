@@ -89,19 +89,6 @@ impl Cluster {
 }
 
 #[test]
-fn crash_loop_is_sent_once_across_leaders_and_cleared_once() {
-    let mut cluster = Cluster::new();
-    cluster.run("deploy web image=crashes");
-    assert_eq!(cluster.listen(60 * MINUTE), ["crash_loop web"]);
-    for _ in 0..4 {
-        cluster.fail_over();
-        assert!(cluster.listen(3 * MINUTE).is_empty());
-    }
-    cluster.run("update web image=fixed");
-    assert_eq!(cluster.listen(10 * MINUTE), ["cleared crash_loop web"]);
-}
-
-#[test]
 fn spec_that_no_node_can_prepare_is_sent_although_the_old_task_serves() {
     let mut cluster = Cluster::new();
     // Without restarts there is no crash loop that would raise the alarm instead.
@@ -150,4 +137,22 @@ fn drain_reports_only_the_database_and_its_end_outlasts_a_reboot_of_the_leader()
         cluster.listen(3 * MINUTE),
         ["cleared volume_unavailable db"]
     );
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn crash_loop_is_sent_once_across_leaders_and_cleared_once() {
+        let mut cluster = Cluster::new();
+        cluster.run("deploy web image=crashes");
+        assert_eq!(cluster.listen(60 * MINUTE), ["crash_loop web"]);
+        for _ in 0..4 {
+            cluster.fail_over();
+            assert!(cluster.listen(3 * MINUTE).is_empty());
+        }
+        cluster.run("update web image=fixed");
+        assert_eq!(cluster.listen(10 * MINUTE), ["cleared crash_loop web"]);
+    }
 }

@@ -747,23 +747,6 @@ mod counted {
         run_seeds(&CLOCKS, seeds);
     }
 
-    #[test]
-    fn seed_gives_the_same_trace_twice() {
-        for seed in selected_seeds().unwrap_or(0..seed_count(4, 100)) {
-            for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK, &BACKUPS] {
-                let script = Generator::generate(theme, seed).join("\n");
-                let [first, second] = [(); 2].map(|()| {
-                    let mut runner = ScriptRunner::new();
-                    let verdict = runner.execute(&script);
-                    format!("{}{verdict:?}", runner.trace())
-                });
-                let mut lines = first.lines().zip(second.lines());
-                let difference = lines.find(|(first, second)| first != second);
-                assert_eq!(difference, None, "seed {seed}:\n{script}");
-            }
-        }
-    }
-
     /// Tasks that have outlasted the monitor period, and their replacements, fail at random while
     /// leaders change. The revision is good, so it completes.
     #[test]
@@ -816,6 +799,28 @@ mod counted {
                 "{}",
                 runner.trace()
             );
+        }
+    }
+
+    mod integration {
+        use super::*;
+
+        #[test]
+        #[ignore = "heavy: make test-integration"]
+        fn seed_gives_the_same_trace_twice() {
+            for seed in selected_seeds().unwrap_or(0..seed_count(4, 100)) {
+                for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK, &BACKUPS] {
+                    let script = Generator::generate(theme, seed).join("\n");
+                    let [first, second] = [(); 2].map(|()| {
+                        let mut runner = ScriptRunner::new();
+                        let verdict = runner.execute(&script);
+                        format!("{}{verdict:?}", runner.trace())
+                    });
+                    let mut lines = first.lines().zip(second.lines());
+                    let difference = lines.find(|(first, second)| first != second);
+                    assert_eq!(difference, None, "seed {seed}:\n{script}");
+                }
+            }
         }
     }
 }

@@ -336,65 +336,6 @@ async fn redeploy(fixture: &Fixture, spec: ServiceSpec) -> String {
     status_text(&Control::update_service(&fixture.control, from_client(&["app"], update)).await)
 }
 
-/// Each kind of service is harmless alone.
-#[tokio::test]
-async fn services_that_are_costly_together_are_limited() {
-    type Edit = fn(&mut ServiceSpec);
-    let keeps_attempts: Edit = |spec| {
-        scale(spec, 20);
-        task_mut(spec).restart.get_or_insert_default().max_attempts = 1_000_000;
-    };
-    let has_empty_items: Edit = |spec| {
-        scale(spec, 100);
-        container_mut(spec).env = vec![String::new(); 1024];
-    };
-    let has_many_mounts: Edit = |spec| {
-        scale(spec, 50);
-        mount_volumes(spec, 16);
-    };
-    let has_many_aliases: Edit = |spec| {
-        let attachment = NetworkAttachmentConfig {
-            target: "net".into(),
-            aliases: vec!["a".into(); 32],
-            ..Default::default()
-        };
-        task_mut(spec).networks = vec![attachment; 32];
-    };
-    let runs_every_second: Edit = |spec| {
-        spec.mode = Some(service_spec::Mode::ReplicatedJob(Default::default()));
-        let labels = &mut spec.annotations.get_or_insert_default().labels;
-        labels.insert(SCHEDULE_LABEL.into(), "CRON_TZ=UTC * * * * * *".into());
-    };
-    let is_global: Edit = |spec| {
-        spec.mode = Some(service_spec::Mode::Global(GlobalService {}));
-        let labels = &mut spec.annotations.get_or_insert_default().labels;
-        labels.insert(MAX_UNAVAILABLE_LABEL.into(), "1".into());
-    };
-    let shares_volume: Edit = |spec| mount_volumes(spec, 1);
-    for (edit, admitted, reason) in [
-        (keeps_attempts, 2, "RestartPolicy.max_attempts"),
-        (has_empty_items, 2, "bytes of service and task specs"),
-        (has_many_mounts, 2, "mounts of named volumes"),
-        (has_many_aliases, 15, "DNS names"),
-        (runs_every_second, 8, "schedules with seconds"),
-        (is_global, 100, "5050 tasks"),
-        (shares_volume, 64, "the limit is 64 services"),
-    ] {
-        let fixture = Fixture::new();
-        let mut network = Network {
-            id: "net".into(),
-            ..Default::default()
-        };
-        network.spec.get_or_insert_default().annotations = of_stack("app");
-        fixture.put([network]).await;
-        for number in 0..admitted {
-            let status = deploy(&fixture, service(&format!("app_{number}"), edit)).await;
-            assert_eq!(status, "OK", "{reason}");
-        }
-        assert_refused(&deploy(&fixture, service("app_last", edit)).await, reason);
-    }
-}
-
 #[test]
 fn previous_spec_counts_towards_the_totals() {
     let large = service("app_a", |spec| {
@@ -747,5 +688,69 @@ async fn transaction_checks_the_stored_and_the_new_label() {
         };
         let result = Control::remove_config(&fixture.control, from_client(stacks, remove)).await;
         assert_eq!(result.is_ok(), stacks.contains(&stored));
+    }
+}
+
+mod integration {
+    use super::*;
+
+    /// Each kind of service is harmless alone.
+    #[tokio::test]
+    #[ignore = "heavy: make test-integration"]
+    async fn services_that_are_costly_together_are_limited() {
+        type Edit = fn(&mut ServiceSpec);
+        let keeps_attempts: Edit = |spec| {
+            scale(spec, 20);
+            task_mut(spec).restart.get_or_insert_default().max_attempts = 1_000_000;
+        };
+        let has_empty_items: Edit = |spec| {
+            scale(spec, 100);
+            container_mut(spec).env = vec![String::new(); 1024];
+        };
+        let has_many_mounts: Edit = |spec| {
+            scale(spec, 50);
+            mount_volumes(spec, 16);
+        };
+        let has_many_aliases: Edit = |spec| {
+            let attachment = NetworkAttachmentConfig {
+                target: "net".into(),
+                aliases: vec!["a".into(); 32],
+                ..Default::default()
+            };
+            task_mut(spec).networks = vec![attachment; 32];
+        };
+        let runs_every_second: Edit = |spec| {
+            spec.mode = Some(service_spec::Mode::ReplicatedJob(Default::default()));
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(SCHEDULE_LABEL.into(), "CRON_TZ=UTC * * * * * *".into());
+        };
+        let is_global: Edit = |spec| {
+            spec.mode = Some(service_spec::Mode::Global(GlobalService {}));
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(MAX_UNAVAILABLE_LABEL.into(), "1".into());
+        };
+        let shares_volume: Edit = |spec| mount_volumes(spec, 1);
+        for (edit, admitted, reason) in [
+            (keeps_attempts, 2, "RestartPolicy.max_attempts"),
+            (has_empty_items, 2, "bytes of service and task specs"),
+            (has_many_mounts, 2, "mounts of named volumes"),
+            (has_many_aliases, 15, "DNS names"),
+            (runs_every_second, 8, "schedules with seconds"),
+            (is_global, 100, "5050 tasks"),
+            (shares_volume, 64, "the limit is 64 services"),
+        ] {
+            let fixture = Fixture::new();
+            let mut network = Network {
+                id: "net".into(),
+                ..Default::default()
+            };
+            network.spec.get_or_insert_default().annotations = of_stack("app");
+            fixture.put([network]).await;
+            for number in 0..admitted {
+                let status = deploy(&fixture, service(&format!("app_{number}"), edit)).await;
+                assert_eq!(status, "OK", "{reason}");
+            }
+            assert_refused(&deploy(&fixture, service("app_last", edit)).await, reason);
+        }
     }
 }

@@ -208,32 +208,37 @@ async fn wait_until_blocked(store: &TestStore, creates: usize) {
     }
 }
 
-#[tokio::test]
-async fn port_index_reloads_after_missed_events() {
-    let env = setup().await;
-    env.create(spec_with_ports("first", &[port(8080, Ingress)]))
-        .await;
-    let second = env
-        .create(spec_with_ports("second", &[port(8081, Ingress)]))
-        .await;
-    // Write more events than the port index's subscription can queue (10,000).
-    let mut service = (*env.get::<Service>(&second.id).unwrap()).clone();
-    for _ in 0..10_100 {
-        let written: Result<_, StoreError> = env
-            .store
-            .update(|tx: &mut Tx| tx.update(service.clone()))
+mod integration {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "heavy: make test-integration"]
+    async fn port_index_reloads_after_missed_events() {
+        let env = setup().await;
+        env.create(spec_with_ports("first", &[port(8080, Ingress)]))
             .await;
-        service = (*written.unwrap()).clone();
-    }
-    for number in [8080, 8081] {
-        let conflict = env
-            .try_create(spec_with_ports("late", &[port(number, Host)]))
+        let second = env
+            .create(spec_with_ports("second", &[port(8081, Ingress)]))
             .await;
-        assert!(conflict.starts_with("InvalidArgument: port"), "{conflict}");
+        // Write more events than the port index's subscription can queue (10,000).
+        let mut service = (*env.get::<Service>(&second.id).unwrap()).clone();
+        for _ in 0..10_100 {
+            let written: Result<_, StoreError> = env
+                .store
+                .update(|tx: &mut Tx| tx.update(service.clone()))
+                .await;
+            service = (*written.unwrap()).clone();
+        }
+        for number in [8080, 8081] {
+            let conflict = env
+                .try_create(spec_with_ports("late", &[port(number, Host)]))
+                .await;
+            assert!(conflict.starts_with("InvalidArgument: port"), "{conflict}");
+        }
+        assert_eq!(
+            env.try_create(spec_with_ports("late", &[port(8082, Host)]))
+                .await,
+            "OK"
+        );
     }
-    assert_eq!(
-        env.try_create(spec_with_ports("late", &[port(8082, Host)]))
-            .await,
-        "OK"
-    );
 }
