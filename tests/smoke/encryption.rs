@@ -3,27 +3,16 @@
 use crate::harness::swarmd::Swarmd;
 use std::path::Path;
 
-/// Appends to `leaks` each file under `dir` that contains one of the named `needles`.
-fn search(dir: &Path, needles: &[(&str, Vec<u8>)], leaks: &mut Vec<String>) {
-    for entry in std::fs::read_dir(dir)
-        .expect("list the directory")
-        .flatten()
-    {
-        let path = entry.path();
-        if path.is_dir() {
-            search(&path, needles, leaks);
-            continue;
-        }
-        let bytes = std::fs::read(&path).unwrap_or_default();
-        for (name, needle) in needles {
-            if bytes
-                .windows(needle.len())
-                .any(|window| window == needle.as_slice())
-            {
-                leaks.push(format!("{name} in {}", path.display()));
-            }
-        }
-    }
+/// Lists the files under `dir` that contain `text`.
+fn files_with(dir: &Path, text: &str) -> String {
+    let output = std::process::Command::new("grep")
+        .args(["-rlF", "--", text])
+        .arg(dir)
+        .env("LC_ALL", "C")
+        .output()
+        .expect("run grep");
+    assert!(output.stderr.is_empty(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 #[test]
@@ -60,32 +49,16 @@ fn state_directory_contains_no_plaintext() {
 
     let token = node.token("worker");
     let (_, token_secret) = token.rsplit_once('-').expect("the token has a dash");
-    let needles: Vec<(&str, Vec<u8>)> = [
-        ("service name", "needle-service"),
-        ("label key", "needle-key"),
-        ("label value", "needle-value"),
-        ("environment value", "needle-env"),
-        ("secret name", "needle-secret-name"),
-        ("secret data", "needle-secret-data"),
-        ("join token", token_secret),
-    ]
-    .into_iter()
-    .map(|(name, text)| (name, text.as_bytes().to_vec()))
-    .collect();
     let (status, _) = node.stop();
     assert!(status.success());
-    let mut leaks = Vec::new();
-    search(&node.state_dir(), &needles, &mut leaks);
-    assert!(leaks.is_empty(), "{leaks:?}");
+
+    let dir = node.state_dir();
+    assert_ne!(files_with(&dir, "BEGIN CERTIFICATE"), "");
+    assert_eq!(files_with(&dir, "needle-"), "");
+    assert_eq!(files_with(&dir, token_secret), "");
 
     // The CA key must be neither in the raft data as PEM nor in a file of its own.
-    let mut leaked_keys = Vec::new();
-    search(
-        &node.state_dir().join("raft"),
-        &[("a private key", b"PRIVATE KEY".to_vec())],
-        &mut leaked_keys,
-    );
-    assert!(leaked_keys.is_empty(), "{leaked_keys:?}");
+    assert_eq!(files_with(&dir.join("raft"), "PRIVATE KEY"), "");
     assert!(
         !node
             .state_dir()

@@ -111,44 +111,6 @@ fn sample(cipher: Cipher) -> Writer {
 }
 
 #[test]
-fn recorded_directories_are_read_and_imported() {
-    for name in ["engine-20.10", "engine-26-locked"] {
-        let dir = &unpack(name);
-        let before = listing(&dir.path().join("swarm"));
-        let report = json(dir, "inspect swarm");
-        let mut objects = String::new();
-        for table in ["config", "secret", "service", "task"] {
-            for object in report["tables"][table]["objects"].as_array().unwrap() {
-                objects += &format!(
-                    "{table} {} {}\n",
-                    object["id"].as_str().unwrap(),
-                    object["version"]
-                );
-            }
-        }
-        assert_eq!(
-            objects,
-            fs::read_to_string(dir.path().join("objects.txt")).unwrap()
-        );
-        assert!(run(dir, "ls swarm network --name app").contains("overlay"));
-        assert!(run(dir, "log swarm").contains("remove config"));
-        assert!(run(dir, "verify swarm").contains("no corruption found"));
-        let secret = json(dir, "get swarm secret password --show-secrets");
-        assert_eq!(
-            secret["spec"]["data"],
-            data_encoding::BASE64.encode(b"hunter2")
-        );
-
-        let dry_run = json(dir, &format!("{TAKEOVER} --dry-run"));
-        assert!(!dir.path().join("new").exists());
-        assert_eq!(dry_run["unknown_fields"], serde_json::json!([]));
-        assert_eq!(json(dir, TAKEOVER)["objects"], dry_run["objects"]);
-        run(dir, "diff swarm new");
-        assert_eq!(listing(&dir.path().join("swarm")), before);
-    }
-}
-
-#[test]
 fn locked_directory_needs_its_key_before_and_after_the_import() {
     let dir = &unpack("engine-26-locked");
     run(dir, "import-docker swarm done --takeover");
@@ -475,4 +437,47 @@ fn only_an_interrupted_import_is_overwritten() {
     run(dir, TAKEOVER);
     assert_rejected(dir, TAKEOVER, EXIT_ERROR, &["new is not empty"]);
     assert_eq!(config_ids(dir, "new"), "abc");
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn recorded_directories_are_read_and_imported() {
+        for name in ["engine-20.10", "engine-26-locked"] {
+            let dir = &unpack(name);
+            let before = listing(&dir.path().join("swarm"));
+            let report = json(dir, "inspect swarm");
+            let mut objects = String::new();
+            for table in ["config", "secret", "service", "task"] {
+                for object in report["tables"][table]["objects"].as_array().unwrap() {
+                    objects += &format!(
+                        "{table} {} {}\n",
+                        object["id"].as_str().unwrap(),
+                        object["version"]
+                    );
+                }
+            }
+            assert_eq!(
+                objects,
+                fs::read_to_string(dir.path().join("objects.txt")).unwrap()
+            );
+            assert!(run(dir, "ls swarm network --name app").contains("overlay"));
+            assert!(run(dir, "log swarm").contains("remove config"));
+            assert!(run(dir, "verify swarm").contains("no corruption found"));
+            let secret = json(dir, "get swarm secret password --show-secrets");
+            assert_eq!(
+                secret["spec"]["data"],
+                data_encoding::BASE64.encode(b"hunter2")
+            );
+
+            let dry_run = json(dir, &format!("{TAKEOVER} --dry-run"));
+            assert!(!dir.path().join("new").exists());
+            assert_eq!(dry_run["unknown_fields"], serde_json::json!([]));
+            assert_eq!(json(dir, TAKEOVER)["objects"], dry_run["objects"]);
+            run(dir, "diff swarm new");
+            assert_eq!(listing(&dir.path().join("swarm")), before);
+        }
+    }
 }
