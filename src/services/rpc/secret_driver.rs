@@ -77,6 +77,7 @@ pub(crate) async fn fetch(
     })
 }
 
+/// Builds the JSON request that tells a secret plugin which task wants which secret.
 fn request_body(secret: &SecretSpec, task: &Task) -> String {
     let secret = secret.annotations();
     let service = task.service_annotations();
@@ -109,12 +110,15 @@ fn request_body(secret: &SecretSpec, task: &Task) -> String {
     .to_string()
 }
 
+/// Calls a plugin's `GetSecret` over its socket.
 async fn post(stream: UnixStream, body: String) -> Result<PluginResponse, DriverError> {
+    // The connection makes progress only while a task drives it. That task ends with this call.
     let stream = TokioIo::new(stream);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
         .await
         .map_err(failed)?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+
     let request = http::Request::post("/SecretProvider.GetSecret")
         .header(header::HOST, "plugin")
         .header(header::ACCEPT, MEDIA_TYPE)
@@ -126,11 +130,14 @@ async fn post(stream: UnixStream, body: String) -> Result<PluginResponse, Driver
         .await
         .map_err(failed)?
         .into_parts();
+
     // Twice the limit leaves room for base64 and the surrounding JSON.
     let body = Limited::new(body, 2 * SECRET_BYTES_LIMIT)
         .collect()
         .await
         .map_err(failed)?;
+
+    // Prefer the plugin's own error message, whatever the HTTP status.
     match serde_json::from_slice(&body.to_bytes()) {
         Ok(PluginResponse {
             err: Some(error), ..

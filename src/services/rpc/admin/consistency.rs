@@ -174,6 +174,7 @@ impl ConsistencyCheck {
             .await;
         let local = local.ok_or("timed out hashing the local state")?;
 
+        // Collect every voter's hash of its state at that same index.
         let local = &local;
         let requests = members.iter().map(|member| async move {
             if member.raft_id != self.group.raft_id() {

@@ -33,6 +33,9 @@ impl Diagnostics {
     pub(crate) fn status(&self) -> StatusResponse {
         let raft = self.member.status();
         let leader = raft.members.iter().find(|member| member.leader);
+
+        // A failed handshake with a member goes into that member's status. Of the other addresses,
+        // only those with an untrusted certificate are reported.
         let mut opaque_peers = self.peers.opaque_peers();
         let members: Vec<_> = raft
             .members
@@ -87,6 +90,8 @@ impl Diagnostics {
         } else {
             member.capabilities.as_deref().cloned().unwrap_or_default()
         };
+
+        // The way in which the handshake failed tells why an unreachable member is not serving.
         let fault = match (member.reachable, probe) {
             (true, _) if member.faulty => Fault::Storage,
             (false, Some(OpaquePeer::Locked)) => Fault::Locked,
@@ -104,6 +109,9 @@ impl Diagnostics {
         let host = engine.filter(|engine| pair::hidden_swarmd_id(engine).is_some());
         let host = host.or(node.clone());
         let name = host.as_deref().map(naming::node_display_name);
+
+        // A member whose desired role is worker is waiting to be removed. The node's last update
+        // approximates when that wait began.
         let demoted = node.filter(|node| node.spec().desired_role() == NodeRole::Worker);
         let demoted_at = demoted.and_then(|node| node.meta().updated_at);
 

@@ -157,6 +157,8 @@ impl Admin for AdminService {
         // Reject an invalid request before opening the stream.
         self.backups.directory(directory.clone())?;
 
+        // Write the backup in a task that streams its progress. Progress events are dropped if the
+        // channel is full, so that a slow client cannot stall the backup.
         let (sender, receiver) = mpsc::channel(BACKUP_EVENTS_MAX);
         let backups = self.backups.clone();
         tokio::spawn(async move {
@@ -175,6 +177,7 @@ impl Admin for AdminService {
                 result = backups.create(directory, passphrase, observe) => result,
             };
 
+            // End the stream with the result. The manifest of a sealed backup is not disclosed.
             let final_event = match result {
                 Ok(written) => {
                     let manifest = (!written.is_sealed()).then_some(&written.manifest);

@@ -138,6 +138,8 @@ impl Planner<'_> {
             return self.plan_without_certificate().await;
         }
 
+        // The request names a root. It must be a single certificate with enough lifetime left, for
+        // which either the given key or an external CA can sign.
         let root = self.load_root(certificate, key)?;
         let [root_cert] = root.roots().certificates() else {
             return Err(ChangeError::SeveralCertificates);

@@ -86,6 +86,8 @@ impl CaService {
         }
         self.renewals.charge(&worker, worker.is_some().into());
 
+        // Only store the request. It is signed in the background, while the node polls for the
+        // result.
         let node = self
             .store
             .update(|tx| -> Result<_, AdmissionError> {
@@ -132,6 +134,7 @@ impl CaService {
             return Err(AdmissionError::InvalidToken.into());
         }
 
+        // Limit the guessing of tokens by source address.
         let address = caller.remote_addr.map(|address| address.ip());
         let guesser = address.map(Holder::address);
         if self.guesses.blocked_until(&guesser).is_some() {
@@ -140,6 +143,7 @@ impl CaService {
             ));
         }
 
+        // Create the node. The hashes of the token and the CSR identify a repeated request.
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
         let key = (sha256(request.token.as_bytes()), sha256(&request.csr));
@@ -222,6 +226,7 @@ fn admit_in_tx(
         });
     }
 
+    // Any other token admits a new node, and determines its role.
     let cluster = tx
         .get::<Cluster>(cluster_id)?
         .ok_or(AdmissionError::NoCluster)?;
@@ -250,6 +255,8 @@ fn admit_in_tx(
     request_certificate(&mut node, request.csr, State::Pending);
     let node = tx.create(node)?;
 
+    // Pair the node and count the token's use in the same transaction, so that concurrent joins
+    // cannot exceed the token's limit.
     if let Some(worker_id) = paired_worker_id {
         pairing::link(tx, &worker_id, &node.id)?;
     }

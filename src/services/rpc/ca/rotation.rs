@@ -155,6 +155,8 @@ impl RotationLoop {
             return;
         };
 
+        // The rotation has a new target. Every node with a certificate of another issuer must renew
+        // it.
         self.pending = self
             .nodes
             .iter()
@@ -377,6 +379,8 @@ fn finish_in_tx(
         return Ok(());
     };
 
+    // Check again within the transaction: a node may have joined, or the rotation may have been
+    // changed, since the caller looked.
     let desired = Issuer::desired(root);
     let nodes = tx.find::<Node>(By::All)?;
     let all_rotated = nodes.iter().all(|node| Issuer::of(node) == desired);

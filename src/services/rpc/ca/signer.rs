@@ -172,6 +172,8 @@ impl Signer {
         Ok(bundle)
     }
 
+    /// Checks that an external CA has issued what was requested: a certificate that chains to the
+    /// cluster's root, with the node's key and names.
     fn verify_issued(
         &self,
         bundle: &[u8],
@@ -201,6 +203,7 @@ impl Signer {
             ));
         }
 
+        // TLS peers check the role as a host name, so the subject alone is not enough.
         let role_name = names.role.organizational_unit();
         if !leaf.dns_names.iter().any(|name| name == role_name) {
             return Err(format!("missing DNS name {role_name}"));

@@ -259,7 +259,9 @@ enum SignOutcome {
     Skipped,
 }
 
+/// Signs the pending requests of a batch of nodes, and stores the results.
 async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> {
+    // Reread the nodes, which may have been removed or served since they were queued.
     let ids = work.nodes.clone();
     let nodes: Vec<Option<Arc<Node>>> = read(&store, move |view| {
         ids.iter().map(|id| view.get::<Node>(id)).collect()
@@ -268,6 +270,7 @@ async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> 
     let mut nodes: Vec<_> = nodes.into_iter().flatten().collect();
     nodes.retain(|node| needs_certificate(node));
 
+    // Only calls to an external CA wait for the network, and so gain from concurrency.
     let concurrency = if work.signer.is_external() {
         EXTERNAL_BATCH_MAX
     } else {
@@ -276,6 +279,7 @@ async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> 
     let signing = nodes.into_iter().map(|node| sign(node, &work));
     let mut signing = stream::iter(signing).buffered(concurrency);
 
+    // Store each final result. Requests that failed transiently go back to the caller for a retry.
     let mut deferred = BTreeSet::new();
     let mut completed = 0;
     let mut batch = store.batch();
@@ -325,6 +329,9 @@ async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
         role,
         organization: &work.cluster_id,
     };
+
+    // A rejection is stored, so that the node learns of it. A transient failure leaves the request
+    // pending.
     let signed = work.signer.sign(request, names, work.clock.now()).await;
     let (state, err, certificate) = match signed {
         Ok(certificate) => (State::Issued, String::new(), certificate),

@@ -59,6 +59,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         }
     }
 
+    // The target is a network's ID or, failing that, its name.
     let network = match tx.get::<Network>(target)? {
         None => tx.find::<Network>(By::Name(target.to_owned()))?.pop(),
         by_id => by_id,
@@ -73,6 +74,8 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
 
     // The node may have been removed since the call was authorized, with its tasks orphaned.
     fetch::<Node>(tx, &node_id)?;
+
+    // Limit the node's attachments, which are its tasks without a service.
     let tasks = tx.find::<Task>(By::NodeId(node_id.clone()))?;
     if tasks
         .iter()
@@ -85,6 +88,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
         )));
     }
 
+    // The attachment is a task, so that it gets its address and reaches the node like any other.
     let task = tx.create(Task {
         id: ids::new_id(),
         node_id,

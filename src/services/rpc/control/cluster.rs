@@ -75,6 +75,9 @@ impl ControlService {
 
             // Fail early if the stored root is invalid.
             load_root_ca(&current)?;
+
+            // Plan a new root only if the client has seen the current spec. A stale request fails
+            // the version check below anyway.
             let new_root = if has_read_spec && !abort {
                 change::plan_root_change(&current, spec.ca_config(), &control.security).await?
             } else {
@@ -97,6 +100,8 @@ impl ControlService {
                     set_version(&mut cluster, version);
                 }
 
+                // Apply the planned root, but keep the join tokens, which may have been rotated
+                // since the plan was made.
                 if let Some(mut root) = new_root {
                     check_key_encryption(tx, root.clone())?;
                     root.join_tokens = cluster.root_ca().join_tokens.clone();

@@ -131,6 +131,7 @@ fn create(
         )));
     }
 
+    // Only the digest of the secret is stored, so the response has the only copy of the token.
     let cluster = fetch::<Cluster>(tx, cluster_id)?;
     let root_ca = load_root_ca(&cluster)?;
     let text =

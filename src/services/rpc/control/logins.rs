@@ -79,6 +79,7 @@ fn create(tx: &mut Tx, request: CreateLoginRequest) -> ControlResult<RegistryLog
         )));
     }
 
+    // Logging in again replaces the registry's login, and is therefore exempt from the limit.
     let mut login = registries::new_login(&registry, username, password);
     if let Some(old) = registries::find_login(&*tx, &registry)? {
         login.id = old.id.clone();

@@ -396,6 +396,7 @@ impl ControlService {
             validate::disk::check(tx, &changes)?;
             validate::managers::check(tx, &changes, &*self.members)?;
 
+            // Write the history in the same transaction, so that it cannot disagree with the state.
             access::record_volumes_with_options(tx, &changes)?;
             if self.is_recording(tx)? {
                 record(tx, &self.author(), &changes)?;

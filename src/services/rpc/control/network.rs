@@ -177,6 +177,7 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
         )));
     }
 
+    // Rebuild the address space from the subnets that are already allocated.
     let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
     let mut networks = tx.find::<Network>(By::All)?;
     for existing in &networks {
@@ -211,6 +212,8 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
         )));
     }
 
+    // Services use the ingress network by publishing ports, without naming it, so the index of
+    // references does not find them.
     if network::is_ingress(network) {
         for service in tx.find::<Service>(By::All)? {
             if network::needs_ingress(service.spec().endpoint.as_ref()) {

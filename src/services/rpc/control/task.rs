@@ -42,6 +42,8 @@ impl ControlService {
         let id = required(&request.get_ref().task_id)?;
         let now = time::now();
 
+        // Read the task, the desired state that this client should see, and whether the task may be
+        // waiting for a reason that its status does not give.
         let response = self
             .read(|tx: &ReadTx| {
                 let task = fetch::<Task>(tx, id)?;
@@ -121,6 +123,7 @@ impl Scan for ListTasksRequest {
         let runtimes = Values::new(&filters.runtimes)?;
         let node_ids = Values::new(&filters.node_ids)?;
 
+        // Choose one index to narrow the scan.
         let by_service = service_ids.selector(By::ServiceId);
         let by_node = node_ids.selector(By::NodeId);
         let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
@@ -141,6 +144,8 @@ impl Scan for ListTasksRequest {
             (by, _) => by,
         };
 
+        // Apply all filters to each candidate. The status shown also says why a task waits, or that
+        // its node has not reported on it.
         let now = time::now();
         let waits = Waits::new(tx, now);
         let unreported = unreported_task_ids(tx)?;

@@ -165,6 +165,7 @@ impl Scan for ListVolumesRequest {
         let groups = Values::new(&filters.groups)?;
         let drivers = Values::new(&filters.drivers)?;
 
+        // Narrow the scan with the first index that has a filter. All filters are applied below.
         let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
         let by_group = groups.selector(By::VolumeGroup);
         let by_driver = drivers.selector(By::Driver);

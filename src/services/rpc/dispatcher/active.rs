@@ -127,6 +127,8 @@ impl ActiveTerm {
 
         let registry = Arc::new(Mutex::new(Registry::default()));
         let writer = Writer::new(term, Arc::clone(&registry), settings.queued_reports_max);
+
+        // Note the nodes that have already registered since a cold start of the cluster.
         let booted = nodes
             .iter()
             .filter(|node| settings.cold_start.has_registered(node));
@@ -167,6 +169,8 @@ impl ActiveTerm {
     ) -> anyhow::Result<()> {
         self.fill_registry(&nodes);
 
+        // Start the writer and the store watcher first, because marking the nodes below needs the
+        // writer.
         let mut tasks = JoinSet::new();
         let active = Arc::clone(self);
         tasks.spawn(async move {
@@ -341,6 +345,7 @@ impl ActiveTerm {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let mut period_in_use = PeriodInUse::new(configured, Instant::now());
         loop {
+            // Sleep until the next deadline, but for at most a quarter of a period.
             let period = self.jittered_period();
             let next = self.registry.lock().next_deadline();
             let tick = Instant::now() + period / 4;
@@ -351,6 +356,7 @@ impl ActiveTerm {
                 () = self.reset_timer.notified() => continue,
             }
 
+            // Waking more than a period late means that this process could not receive heartbeats.
             let overslept = wake.elapsed();
             if overslept > period {
                 warn!(
@@ -468,6 +474,8 @@ impl ActiveTerm {
             return;
         };
 
+        // A probe is worthwhile only if both nodes are silent, and a dead host's deadline has
+        // already passed.
         let is_suspect = |registry: &Registry| {
             let now = Instant::now();
             let since = if registry.is_overdue(engine_id) {
@@ -502,6 +510,8 @@ impl ActiveTerm {
     /// Handles the expired deadlines. A silent node gets a grace period if one applies, and is
     /// otherwise marked down. A node that has been down for too long has its tasks orphaned.
     fn handle_deadlines(&self) {
+        // Queue the state changes under the registry's lock, so that they stay in order with
+        // concurrent registrations.
         let expiries = self.with_registry(|registry| {
             let now = Instant::now();
             let extended = |registry: &Registry, node_id: &str| {

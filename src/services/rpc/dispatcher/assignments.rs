@@ -202,6 +202,8 @@ impl AssignmentSet {
         let fingerprint = fingerprint(&encoded);
         let needs_dependencies = state <= TaskState::Running as i32;
 
+        // Compare the task with what the agent last received. The entry is taken out of the map
+        // while it is edited, and put back at the end.
         let (id, sent) = self.tasks.remove_entry(task.id.as_str()).unzip();
         let id = id.unwrap_or_else(|| task.id.as_str().into());
         let is_new = sent.is_none();
@@ -212,6 +214,8 @@ impl AssignmentSet {
         // exception: the scheduler sets it.
         let resend = changed || state == TaskState::Assigned as i32;
         if resend {
+            // Registry logins and looked-up variables are not stored in the task, so fill them into
+            // the agent's copy.
             if needs_dependencies && let Some(credential) = source.credential(task)? {
                 let shown = Arc::make_mut(&mut shown);
                 registries::set_credential(shown.spec.get_or_insert_default(), &credential);
@@ -235,6 +239,8 @@ impl AssignmentSet {
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
 
+        // Send the secrets and configs that the task now uses, and withdraw those that it has
+        // dropped.
         if changed {
             sent.fingerprint = fingerprint;
             if task.desired_state >= READY {
@@ -296,12 +302,15 @@ impl AssignmentSet {
             return Ok(self.forget_volume(&volume.id));
         };
 
+        // The volume's secrets may have been rotated, so refer to their current versions.
         for listed in &mut assignment.secrets {
             if let Some(current) = current_secret(view, &listed.secret)? {
                 listed.secret.clone_from(&current.id);
             }
         }
 
+        // Skip a change that the agent already has. A removal that is under way must not start
+        // over.
         let id: Arc<str> = volume.id.as_str().into();
         let is_current = self.volumes.get(&id).is_some_and(|sent| match step {
             Step::Publish => {
@@ -315,6 +324,8 @@ impl AssignmentSet {
             return Ok(false);
         }
 
+        // Queue the volume with its secrets, and withdraw the secrets that only its previous
+        // version used.
         let sent = SentVolume { step, assignment };
         let dependencies = sent.dependencies();
         self.acquire(&id, &dependencies, view)?;
@@ -324,6 +335,7 @@ impl AssignmentSet {
             self.release(&id, &(&previous.dependencies() - &dependencies));
         }
 
+        // This may be the last volume for which a task was held back.
         let ready = self.held.values().filter(|task| !self.must_hold(task));
         for task in ready.cloned().collect::<Vec<_>>() {
             self.update(&task, view)?;
@@ -766,6 +778,8 @@ impl AssignmentStream {
         });
 
         let mut message = self.set.take_message()?;
+
+        // Fetch the values of secrets that come from plugins.
         let plugins = &self.active.settings.plugins;
         let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
         // Box the future, so that thousands of idle streams do not each hold memory for a plugin
@@ -776,6 +790,7 @@ impl AssignmentStream {
         )
         .await;
 
+        // Send what fits into one message, and the rest in incremental messages after it.
         let mut deferred = if message.r#type() == MessageType::Complete {
             self.shrink_complete_set(&mut message)
         } else {
@@ -851,6 +866,7 @@ async fn load(
     loaded.unwrap_or(Err(DispatcherError::Stopped))
 }
 
+/// Brings `set` up to date with the store, and subscribes to the changes from that point on.
 fn load_blocking(
     store: &Store,
     node_id: String,
@@ -874,6 +890,7 @@ fn load_blocking(
         interests.push(Interest::Records(RecordTable::AwaitedVolume));
     }
 
+    // After a restore, the node may be allowed no assignments yet, or only those that stop tasks.
     let (tx, events) = store.view_and_watch(&interests, ReadTx::clone);
     set.awaited_volumes = awaited::names_on(&tx, &node_id)?;
     let restored = tx.get_record::<RestoredNode>(&node_id)?;
@@ -930,6 +947,7 @@ fn tasks_to_assign(
             return;
         }
 
+        // Evict during the scan, so that memory stays bounded however many stopped tasks there are.
         stopped_bytes += task.encoded_len();
         stopped_by_age.insert(
             (task.meta().version().index, task.id.clone()),

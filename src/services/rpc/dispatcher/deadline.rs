@@ -93,6 +93,8 @@ pub(super) fn deadline(facts: &NodeFacts) -> (Instant, Reason) {
         Since::Overdue(at) => (at, Reason::MissedHeartbeats),
     };
 
+    // A dead host shortens the wait after an election. A node whose forwarding manager is gone
+    // needs extra time to find another.
     let mut latest = if facts.is_host_dead {
         match facts.since {
             // Wait until a live Engine would have given up its heartbeat to the previous leader.

@@ -37,6 +37,7 @@ impl DriverSecrets {
         users_of: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,
         plugins: &Plugins,
     ) {
+        // Keep the specs of the driver secrets, from which their values are fetched below.
         changes.retain(|change| match item_of(change) {
             Some(Item::Secret(Secret {
                 id,
@@ -54,6 +55,7 @@ impl DriverSecrets {
             let users = users_of(id);
             let is_used_by = |task_id: &str| users.is_some_and(|users| users.contains(task_id));
 
+            // Withdraw the values that were fetched for tasks which no longer use the secret.
             for task_id in secret
                 .tasks_with_own_value
                 .extract_if(.., |task_id| !is_used_by(task_id))
@@ -66,6 +68,7 @@ impl DriverSecrets {
                 resolved.push(secret_change(AssignmentAction::Remove, removed));
             }
 
+            // Fetch a value for each task in this message that uses the secret and has none yet.
             for change in changes.iter() {
                 let Some(Item::Task(task)) = item_of(change) else {
                     continue;

@@ -203,6 +203,8 @@ impl DispatcherApi for Dispatcher {
             )
         };
 
+        // A node of a restored cluster also gets a collector, which lists the tasks that it
+        // reports.
         let session = active.open_session(registration, received_at).await?;
         *session.collector.lock() = restored.map(Collector::new);
         let stream = session.open_stream();
@@ -233,6 +235,7 @@ impl DispatcherApi for Dispatcher {
             registry.session(&caller.node_id, session_id)
         })?;
 
+        // After a restore, heartbeats also tell when the node has finished reporting its tasks.
         if let Some(collector) = &mut *session.collector.lock() {
             if let Some(inventory) = collector.record_heartbeat() {
                 active.writer.store_inventory(&session.node_id, inventory);

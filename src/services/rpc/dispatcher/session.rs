@@ -61,6 +61,8 @@ pub(crate) async fn start(
         }
     }
 
+    // The stream follows three sources: the node's own object, the cluster, and the list of
+    // managers.
     let (node, events) = read_and_watch_node(&active.store, &session.node_id)?;
     let mut cluster_changes = active.cluster_info.subscribe();
     let cluster = cluster_changes.borrow_and_update().clone();
@@ -375,6 +377,8 @@ impl ActiveTerm {
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = registration.node_id.clone();
         let busy = || DispatcherError::Busy(format!("registration of node {node_id}"));
+
+        // Wait for a permit, which bounds the registrations that run at once, and then register.
         let registered = async {
             let permit = Arc::clone(&self.registration_permits).acquire_owned();
             let Ok(permit) = timeout_at(received_at + QUEUE_AGE_MAX, permit).await else {
@@ -393,6 +397,7 @@ impl ActiveTerm {
             work.await.map_err(|_| DispatcherError::Stopped)?
         };
 
+        // Stop waiting once the agent itself would have given up.
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(DispatcherError::Stopped),
@@ -401,6 +406,7 @@ impl ActiveTerm {
         }
     }
 
+    /// Stores the node as ready, and then gives it a session.
     async fn register(
         self: Arc<ActiveTerm>,
         registration: Registration,
@@ -430,6 +436,7 @@ impl ActiveTerm {
             }
         }
 
+        // Wait for the commit, so that no node has a session while the store shows it as down.
         let written = self.writer.update_node_with_ack(node_id, update);
         let Some(Ok(written)) = self.cancel.run_until_cancelled(written).await else {
             return Err(DispatcherError::Stopped);
@@ -471,6 +478,8 @@ impl ActiveTerm {
         let Some(host) = &registration.source else {
             return Ok(());
         };
+
+        // A caller on the host of its paired manager is known to be the original.
         if registration.is_beside_manager {
             registry.confirm_original(node_id, host);
             return Ok(());
@@ -546,6 +555,7 @@ impl ActiveTerm {
                 }
             }
 
+            // Replace the node's session, unless a later registration has overtaken this one.
             registry.record_request_if_latest(node_id, request_number)?;
             let (session, was_late_or_down) =
                 registry.register(node_id, registration.source.clone(), deadline);

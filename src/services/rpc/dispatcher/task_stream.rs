@@ -26,6 +26,7 @@ pub(crate) fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<TasksMessage>, DispatcherError> {
+    // Unlike the assignments stream, this one cannot hold back tasks after a restore.
     if active
         .store
         .view(|view| restore::concerns(view, &session.node_id))?
@@ -97,6 +98,8 @@ impl TaskStream {
         // A dropped receiver is not an error here: `start` detects it and ends the stream.
         feed_sender.send(first).await;
 
+        // Every message has the node's whole task list, so events only decide when to send, and
+        // lost events need no replay.
         loop {
             let should_send = tokio::select! {
                 biased;

@@ -96,6 +96,8 @@ pub(super) fn report(
         return Ok(());
     }
 
+    // The first of the two removals is confirmed. This wakes the assignments stream to send the
+    // second, which unstages the volume.
     let unpublished = &session.unpublished;
     if unstaged_id.is_none() {
         unpublished.send_if_modified(|ids| ids.insert(id.to_owned()));

@@ -257,6 +257,8 @@ pub(crate) fn updated_task(
         observe(&SCHEDULING_DELAY, delay);
     }
 
+    // Record an interruption now, because the new status overwrites the state that the task had
+    // reached.
     let is_interrupted = is_interruption(task, &status, context);
     let mut task = task.clone();
     if is_interrupted {

@@ -20,6 +20,7 @@ use crate::storage::By;
 const SKIPPED_NODES_MAX: usize = 100;
 const NAMED_TASKS_MAX: usize = 10;
 
+/// Reports how far a service is from its desired state, and whether it can get there by itself.
 pub(super) fn assess(
     context: &ExplainContext<'_>,
     service: &Service,
@@ -65,6 +66,8 @@ pub(super) fn assess(
     };
     let wait = context.waits.of_held(service)?.or(wait);
 
+    // Choose the phase. A wait that only the operator can end comes first. Otherwise the service is
+    // not blocked as long as any task advances.
     let awaits_turn = wait
         .as_ref()
         .is_some_and(|wait| matches!(wait.cause, Cause::Room { .. }) && !wait.is_overdue());
@@ -92,6 +95,7 @@ pub(super) fn assess(
         other => other,
     };
 
+    // Report failures only if neither an update nor a limit on attempts will end the restarts.
     let endless_restarts = scan
         .restarting
         .as_ref()
@@ -122,6 +126,7 @@ fn assess_stop(
     let ids = job.iter().map(|job| &job.id).chain([&service.id]);
     let by = By::Or(ids.cloned().map(By::ServiceId).collect());
 
+    // Count the tasks that may still run, and name the first few with their nodes.
     let mut phase = Phase::Converged;
     let mut total = 0u64;
     let mut names = Vec::new();

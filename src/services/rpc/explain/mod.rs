@@ -93,6 +93,8 @@ impl Explainer {
         let permit = self.permits.clone().acquire_owned().await;
         let permit = permit.map_err(|_| interrupted())?;
 
+        // The permit moves into the closure, because blocking work goes on even if the request is
+        // cancelled.
         let store = self.store.clone();
         let scheduler = self.scheduler.clone();
         let work = move || {

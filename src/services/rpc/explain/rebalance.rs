@@ -150,6 +150,7 @@ pub(super) fn plan(
         });
     }
 
+    // Moves that are still under way count against the requested parallelism.
     let parallelism = u64::from(request.parallelism_max.max(1));
     to_start.truncate(parallelism.saturating_sub(response.in_progress) as usize);
     response.notes.truncate(NOTES_PER_PLAN_MAX);
@@ -207,6 +208,7 @@ fn scan_tasks(
     context: &ExplainContext<'_>,
     service: &Service,
 ) -> ControlResult<(Candidate, Option<MovableTasks>)> {
+    // Only running tasks that no volume ties to a node may move.
     let by = By::ServiceId(service.id.clone());
     let mut tasks_by_node: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let mut running = 0u64;
@@ -231,6 +233,7 @@ fn scan_tasks(
         moves_in_progress += u64::from(task.is_some_and(|task| Succession::of(&task).is_some()));
     }
 
+    // One task stands for all when the scheduler checks which nodes are eligible.
     let example = match tasks_by_node.values().flatten().next() {
         Some(id) => context.view.get::<Task>(id)?,
         None => None,

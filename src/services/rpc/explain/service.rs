@@ -22,6 +22,8 @@ use crate::services::rpc::control::ControlResult;
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
 const GROUPS_MAX: usize = 10;
 
+/// Explains why a service does not run all its replicas, with one example per group of waiting
+/// tasks.
 pub(super) fn explain(
     context: &ExplainContext<'_>,
     service: &Service,
@@ -43,6 +45,8 @@ pub(super) fn explain(
         unfilled,
         ..ExplainServiceResponse::default()
     };
+
+    // Explain the slots that have no task at all.
     if unfilled > 0 && Workload::of(service).hold.is_some() {
         explanation.unfilled_reason =
             "they get tasks once the release command has succeeded".to_owned();
@@ -61,6 +65,7 @@ pub(super) fn explain(
         explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
     }
 
+    // Explain one task of each of the largest groups, and only count the rest.
     let mut groups = context.waits.groups(service, &nodes)?;
     groups.sort_by_key(|(size, example)| (Reverse(*size), example.slot, example.id.clone()));
     explanation.omitted = groups.iter().skip(GROUPS_MAX).map(|(tasks, _)| tasks).sum();
@@ -71,6 +76,8 @@ pub(super) fn explain(
         });
     }
 
+    // Summarize, and append what concerns the whole service, starting with a pending release
+    // command.
     explanation.summary = summary(service, &explanation, progress.completed);
     if let Some(wait) = context.waits.of_held(service)? {
         explanation.summary += &format!("; {}", wait.describe(1));
@@ -79,6 +86,7 @@ pub(super) fn explain(
             explanation.waiting.push(WaitingTasks { tasks: 1, example });
         }
     }
+
     let view = context.view;
     if let Some(earlier) = EarlierReplicas::read(view, service)? {
         explanation.summary += &format!("; still {earlier}");

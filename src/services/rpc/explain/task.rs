@@ -56,6 +56,8 @@ pub(super) fn explain(
         explanation.summary += &format!("; it {decision}");
     }
 
+    // In a crash loop, the useful error is that of the previous task. Suggest a remedy if the error
+    // is a known one.
     let mut engine_error = (stage == Stage::Ended).then(|| explanation.error.clone());
     if let Some(failures) = Failures::of_predecessors_until_running(task) {
         explanation.summary += &format!("; {failures}");
@@ -127,6 +129,7 @@ fn explain_ended(
         summary.push_str(&format!(": {}", explanation.error));
     }
 
+    // Point to the newest runnable task in the slot, which has taken this one's place.
     let slot = Slot::of(context.view, task)?;
     let successor = slot
         .iter()

@@ -103,6 +103,7 @@ impl Broker {
         };
         let (subscription, stream) = Subscription::new(message, self.pauses.clone());
 
+        // Check the limit and insert under one lock, so that concurrent calls cannot exceed it.
         let mut subscriptions = self.subscriptions.lock();
         if subscriptions.len() >= SUBSCRIPTIONS_MAX {
             return Err(Status::resource_exhausted(format!(
@@ -192,6 +193,7 @@ impl Broker {
             }
         };
 
+        // If any logs are missing, end the stream with an error that says which.
         for id in unscheduled {
             reasons.push(format!("task {id} has not been scheduled"));
         }
@@ -290,6 +292,7 @@ impl Broker {
             return Err(Status::invalid_argument("missing subscription ID"));
         }
 
+        // A node that was not asked for logs gets the same answer as for an unknown subscription.
         let subscription = self
             .subscriptions
             .lock()
@@ -299,6 +302,7 @@ impl Broker {
             .filter(|subscription| subscription.expects_logs_from(node_id))
             .ok_or_else(|| Status::not_found("unknown subscription ID"))?;
 
+        // Forward all batches, including the one read above, until the subscription ends.
         let mut publisher = Publisher {
             store: &self.store,
             services: LruCache::new(KNOWN_TASKS_MAX),

@@ -100,6 +100,8 @@ impl Subscription {
             pauses,
         };
 
+        // Each read shows that the client is alive, and frees buffer space by dropping the batch's
+        // permit.
         let stream = UnboundedReceiverStream::new(items).scan(reading, |reading, item| {
             *reading.lock() = Reading::now();
             std::future::ready(match item {
@@ -192,6 +194,8 @@ impl Subscription {
             .acquire_many_owned(bytes.min(BUFFER_BYTES) as u32);
         tokio::pin!(permit);
 
+        // Wake periodically to check that this client may stay paused. The same future is polled
+        // each time, so it keeps its place in the queue.
         loop {
             match tokio::time::timeout(PAUSE_THRESHOLD, &mut permit).await {
                 Ok(Ok(permit)) => {

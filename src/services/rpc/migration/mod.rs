@@ -138,6 +138,8 @@ impl MigrationService {
         let engine_ids: Vec<String> = engines.map(|node| node.id.clone()).collect();
         self.move_worker_sessions(&engine_ids)?;
 
+        // Reread the membership before each removal. One round per Engine bounds the loop even if
+        // an Engine rejoins.
         let next_engine_member = || {
             let members = self.member.configuration();
             let mut members = members.members();
@@ -174,6 +176,7 @@ impl MigrationService {
             )));
         }
 
+        // No Engine is a member any more, so change all their roles at once.
         let demote = |tx: &mut Tx| {
             engine_ids
                 .iter()
@@ -260,6 +263,8 @@ impl MigrationService {
             )));
         }
 
+        // Of the services that await a release command, and the jobs that run one, only finished
+        // jobs may remain.
         services.retain(|it| goal(it) == Goal::Held || release::is_owned(it));
         if let Some(busy) = services.iter().find(|it| goal(it).has_tasks()) {
             let name = &busy.spec().annotations().name;
@@ -269,6 +274,7 @@ impl MigrationService {
             )));
         }
 
+        // Check each job again in the transaction, since a deploy may have restarted it.
         let ids: Vec<String> = services.iter().map(|job| job.id.clone()).collect();
         let removed = update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| {
             let job = tx.get::<Service>(id)?;

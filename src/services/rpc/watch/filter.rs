@@ -44,6 +44,7 @@ impl Filter {
             .filter_map(|filter| filter.by)
             .collect();
 
+        // Each condition must apply to this kind, and no two may constrain the same property.
         let mut constrained_properties = HashSet::new();
         for condition in &conditions {
             let property = constrained_property(table, condition).ok_or_else(|| {
@@ -57,6 +58,7 @@ impl Filter {
             return Err(Status::invalid_argument("unrecognized action"));
         }
 
+        // All custom kinds share one table, so the kind becomes another condition.
         if table == Table::Resource {
             conditions.push(By::Kind(entry.kind));
         }

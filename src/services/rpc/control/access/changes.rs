@@ -65,6 +65,7 @@ struct Authorizer<'a> {
 }
 
 impl Authorizer<'_> {
+    /// Checks that a client which is limited to some stacks may make one change to the store.
     fn check_change(&self, change: &Change) -> ControlResult<()> {
         let object = &change.object;
         let table = object.table();
@@ -106,6 +107,7 @@ impl Authorizer<'_> {
             self.check_labels(&annotations.labels)?;
         }
 
+        // Finally, the spec may use only the settings that are allowed for its kind.
         let checked = match object {
             AnyObject::Service(service) => return self.check_service(service, change.old()),
             AnyObject::Network(network) => settings::check_network(network.spec()),
@@ -128,6 +130,8 @@ impl Authorizer<'_> {
         })?;
         self.check_labels(&container.labels)?;
 
+        // A task can read whatever it mounts, so its secrets and configs must belong to the
+        // client's stacks.
         for reference in &container.secrets {
             let secret = self.tx.get::<Secret>(&reference.secret_id)?;
             let secret = secret.unwrap_or_default();
@@ -281,6 +285,9 @@ impl Authorizer<'_> {
             if !shared.contains(network_id) {
                 continue;
             }
+
+            // An alias must lie in the stack's namespace, unless the service already has it or had
+            // it in its previous spec.
             let name = with_service_name(template, spec);
             let is_granted = name == spec.annotations().name
                 || current.contains(&entry)
@@ -290,6 +297,7 @@ impl Authorizer<'_> {
                 self.check_name("shared network's alias or hostname", &name)?;
             }
 
+            // A newly added name must not capture the traffic of another stack's service.
             if !current.contains(&entry) {
                 let what = format!("the name {name} on a shared network");
                 let pattern = names::dns_pattern(template, spec);

@@ -167,6 +167,7 @@ impl Spec for ServiceSpec {
             }
         }
 
+        // Lookups in environment variables also make the spec that a node receives larger.
         let filled_bytes = self.encoded_len() + variables::added_bytes(view, self)?;
         let unit = "bytes in a service with its variables filled in";
         check_count(filled_bytes, unit, Self::BYTES_MAX).map_err(|excess| scope.deny(excess))?;

@@ -252,6 +252,8 @@ fn walk(message: &DynamicMessage, check: CheckValue) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks a field's value against its bound, recursing into lists and maps. A bound that does not
+/// fit the value's type refuses the value.
 fn check_value(field: &FieldDescriptor, value: &Value, bound: Bound) -> Result<(), String> {
     match (bound, value) {
         (Choice, Value::Bool(_)) | (Message, Value::Message(_)) => Ok(()),

@@ -170,7 +170,10 @@ impl Index {
         Ok(())
     }
 
+    /// Adds an object to the index, or subtracts it.
     fn apply(&mut self, sign: Sign, object: &AnyObject) {
+        // Update the quota usage of the object's stack. Zero totals are dropped, so that a removed
+        // stack leaves nothing behind.
         let stack = object.annotations().and_then(stack_of);
         if let Some(stack) = stack {
             for (total, amount) in totals::amounts(object) {
@@ -182,6 +185,7 @@ impl Index {
             }
         }
 
+        // Update the names that are taken, either by a service or by a record of volumes.
         match object {
             AnyObject::Service(service) => {
                 self.apply_tasks(sign, service);
@@ -272,6 +276,7 @@ impl Index {
         sizes
     }
 
+    /// Records that the object `user_id` of `stack` has started or stopped using a name.
     fn apply_name(
         &mut self,
         sign: Sign,
@@ -292,6 +297,7 @@ impl Index {
             Sign::Subtract => ids.remove(user_id),
         };
 
+        // Prune empty entries from the inside out, so that the index holds only names in use.
         if ids.is_empty() {
             users.remove(&stack);
         }

@@ -77,6 +77,8 @@ struct Target {
 }
 
 impl ControlService {
+    /// Restores an object or a stack from the history. Returns the plan and its obstacles, and
+    /// changes nothing if there are any or this is a dry run.
     pub(super) async fn restore(
         &self,
         request: RestoreHistoryRequest,
@@ -85,6 +87,7 @@ impl ControlService {
             return Err(ControlError::invalid("name either an object or a stack"));
         }
 
+        // Select the records to restore, and the services that have been added since.
         let RestoreHistoryRequest { dry_run, prune, .. } = request;
         let (mut selection, mut added) = self
             .list_for_write(move |view| select(view, request))
@@ -131,6 +134,8 @@ impl ControlService {
             steps.iter().map(|step| step.run(tx)).collect::<Vec<_>>()
         };
         let outcomes = self.store.dry_run(try_all).await?;
+
+        // Steps that succeeded make up the plan, and those that failed are obstacles.
         let mut plan = Vec::new();
         let mut changes = Vec::new();
         for (step, outcome) in steps.into_iter().zip(outcomes) {
@@ -148,12 +153,14 @@ impl ControlService {
             }
         }
 
+        // Commit the steps, each in its own transaction.
         if !dry_run && obstacles.is_empty() {
             for step in changes {
                 self.update(move |tx| step.run(tx)).await?;
             }
         }
 
+        // Without `prune`, the added services are listed as kept.
         for service in added {
             plan.push(Step::Prune(service).describe(Action::Keep));
         }
@@ -200,6 +207,8 @@ impl ControlService {
                 let is_used = |old: &&AnyObject| data_references(task).any(|id| id == old.id());
                 versions.extend(all_versions.iter().filter(is_used).cloned());
 
+                // A service that still exists is updated under its ID. Note what the restore cannot
+                // bring back.
                 let by_name = By::Name(record.name.clone());
                 if let Some(existing) = self.store.view(|view| view.find::<Service>(by_name))?.pop()
                 {
@@ -454,6 +463,8 @@ impl Target {
             }
         }
 
+        // Add the conflicts to the missing objects, so that the operator can fix them all in one
+        // go.
         errors.extend(
             existing
                 .as_ref()
@@ -466,6 +477,7 @@ impl Target {
         }
         validate::service::check(&spec)?;
 
+        // Write through the ordinary create and update paths, so that all their rules apply.
         let id = self.id.clone();
         let Some(index) = existing.map(|service| service.version()) else {
             let created = service::create(tx, id, spec, &self.ports)?;

@@ -106,6 +106,8 @@ pub(super) async fn paged<R: Scan>(
         }
     }
 
+    // Take two permits: one bounds the open lists, each of which pins a view of the store, and the
+    // other bounds the scans that run at once.
     let list_permit =
         tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_list_permits)).await;
     let list_permit = list_permit
@@ -115,6 +117,7 @@ pub(super) async fn paged<R: Scan>(
     let tx = control.store.view(ReadTx::clone);
     let applied_index = tx.applied();
 
+    // Scan on a blocking thread. The channel holds one page, so the client sets the pace.
     let (sender, full_pages) = mpsc::channel(1);
     let scan = tokio::task::spawn_blocking(move || -> ControlResult<_> {
         let _list_permit = list_permit;

@@ -63,6 +63,8 @@ pub(super) fn release(
     let volume = tx.find::<Volume>(By::Name(request.name.clone()))?.pop();
     let volume = volume.unwrap_or_default();
 
+    // Select the nodes from which the volume may be taken. An objection is reported only if there
+    // are none.
     let mut released = Vec::new();
     let mut refusal = ControlError::not_found("record of volume", &request.name);
     for status in &volume.publish_status {
@@ -82,6 +84,7 @@ pub(super) fn release(
         return Err(refusal);
     }
 
+    // Each release writes the volume, so read it again for the next node.
     let mut response = ReleaseVolumeResponse::default();
     for status in released {
         let current = tx.get::<Volume>(&volume.id)?.ok_or(StoreError::NotExist)?;
@@ -114,6 +117,8 @@ fn find_objection(
     let holders = state::holders(tx, volume)?;
     let mut kept = holders.iter().filter(|task| task::is_runnable(task));
 
+    // Releasing is safe once the node has unmounted the volume, or is down and keeps no task that
+    // uses it. A live node must be named explicitly, and must already be unmounting.
     Ok(match status.state() {
         State::PendingUnpublish => None,
         _ if task::is_down(&node) => kept.find(|task| task.node_id == *id).map(|task| {

@@ -80,6 +80,8 @@ fn begin(
     let mut node = fetch::<Node>(tx, node_id)?;
     let earlier = node.spec().availability();
 
+    // The plan was made outside this transaction, so repeat the checks that a concurrent change
+    // could invalidate.
     if earlier != Availability::Drain && !options.force {
         // Two drains at once would each count on the node of the other.
         let refusal = if status::drained_node_ids(&*tx)? == plan.drained_ids {
@@ -112,6 +114,7 @@ fn begin(
     trim_attachments(&mut node);
     tx.update(node)?;
 
+    // A repeated request does not restart the drain, but may force it.
     if earlier != Availability::Drain {
         drain::begin(tx, node_id, options, earlier)?;
     } else if options.force {
@@ -172,6 +175,7 @@ impl Plan {
             return Ok(Some(Refusal::Budget(shortage)));
         }
 
+        // Simulate the moves even for a forced drain, which also reports what stays behind.
         let mut replicas = status::replicas_on(view, &node.id)?;
         let missed_node = self.try_moves(view, node, &replicas, now)?;
         self.warn_about_volumes(view, node, &replicas)?;
@@ -179,6 +183,7 @@ impl Plan {
             return Ok(None);
         }
 
+        // Refuse if this drain depends on an absent node, or an earlier drain depends on this one.
         if missed_node.is_some() {
             return Ok(missed_node);
         }
@@ -186,6 +191,7 @@ impl Plan {
             return Ok(Some(refusal));
         }
 
+        // The replicas that cannot move will be unavailable, which their budgets must allow.
         replicas.retain(|task| self.staying.contains_key(&task.id));
         if options.must_move
             && let Some(task) = replicas.first()
@@ -207,6 +213,7 @@ impl Plan {
         replicas: &[Arc<Task>],
         now: Timestamp,
     ) -> Result<Option<Refusal>, StoreError> {
+        // Build the task that would replace each replica, without storing it.
         let factory = task_factory(view, now)?;
         let mut successors = Vec::new();
         let mut predecessors = BTreeMap::new();
@@ -227,6 +234,7 @@ impl Plan {
             }
         }
 
+        // Simulate scheduling those tasks on the other nodes.
         let mut forecast = Forecast::new(view, node, &successors)?;
         for (id, cause) in forecast.unplaced() {
             if let Some(old) = predecessors.get(id) {
@@ -234,6 +242,7 @@ impl Plan {
             }
         }
 
+        // Find the nodes that are only temporarily unavailable, and might take the rest.
         let mut reconnecting = Vec::new();
         let mut away = Vec::new();
         for other in view.find::<Node>(By::All)? {
@@ -266,6 +275,7 @@ impl Plan {
         node: &Node,
         now: Timestamp,
     ) -> Result<Option<Refusal>, StoreError> {
+        // Build the tasks that would replace the replicas which are still on drained nodes.
         let factory = task_factory(view, now)?;
         let mut successors = Vec::new();
         let mut predecessors = BTreeMap::new();
@@ -493,6 +503,8 @@ impl Refusal {
             remedy: format!("{remedy}, or add --force to accept the outage"),
             retry_seconds: 0,
         };
+
+        // If the obstacle can clear by itself, tell the client for how long to retry.
         if self.may_pass() {
             refusal.reason = format!("cannot drain node {name} yet: {cause}");
             refusal.retry_seconds = drain::deadline(source)?.as_secs();

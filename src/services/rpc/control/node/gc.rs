@@ -71,6 +71,8 @@ pub(crate) async fn sweep(
     };
     nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
 
+    // Remove each node in its own transaction. If it has too many tasks for that transaction, they
+    // are orphaned in batches afterwards.
     let removal = Removal {
         unix_seconds: now.seconds,
         ..Removal::default()
@@ -136,6 +138,8 @@ impl admission::Nodes for ControlService {
             ..Removal::default()
         };
 
+        // Only a node that was created for this join may go. An older one was part of the cluster
+        // before, and stays.
         let remove_if_new = move |tx: &mut Tx| {
             let created = tx
                 .get::<Node>(node_id)?

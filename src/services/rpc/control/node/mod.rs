@@ -73,6 +73,8 @@ impl ControlService {
         .await
     }
 
+    /// Replaces a node's spec. Docker clients see a pair as one node, so their change of role goes
+    /// to its `swarmd` node, and all else to its Engine.
     pub(super) async fn update_node(
         &self,
         request: Request<UpdateNodeRequest>,
@@ -106,6 +108,8 @@ impl ControlService {
             let mut current = node.spec().clone();
             let requested = spec.clone();
 
+            // A demotion must leave a quorum, and a Docker Engine may be promoted only during a
+            // migration.
             let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
                 if is_desired_manager(node) && desired_role == NodeRole::Worker {
                     check_demotion(tx, node, members.as_deref(), force)?;
@@ -121,6 +125,7 @@ impl ControlService {
                 }
                 Ok(())
             };
+
             if merge_pairs && let Some(id) = pair::hidden_swarmd_id(&node) {
                 // The role belongs to the swarmd node; the Engine stays a worker.
                 let mut swarmd = fetch::<Node>(tx, id)?;
@@ -133,6 +138,8 @@ impl ControlService {
                 check_role(tx, &node)?;
             }
 
+            // Store the spec. A mere drain or demotion is accepted even from a client that has read
+            // an older version of the node.
             if !only_drains_or_demotes(&current, &requested) {
                 set_version(&mut node, version);
             }
@@ -140,6 +147,7 @@ impl ControlService {
             trim_attachments(&mut node);
             let node = tx.update(node)?;
 
+            // A change of availability makes the status of an earlier drain obsolete.
             let changes_availability = current.availability != requested.availability;
             if changes_availability {
                 tx.delete_record::<DrainStatus>(node.id.as_str())?;
@@ -188,6 +196,8 @@ impl ControlService {
             self.finish_drain(&request.node_id).await?;
         }
 
+        // Remove both nodes of a pair in one transaction, and note those with too many tasks to
+        // orphan in it.
         let members = self.members.members();
         let control = self.clone();
         self.write(async move {
@@ -207,6 +217,7 @@ impl ControlService {
             });
             removed.await?;
 
+            // Orphan their remaining tasks in batches.
             for id in unfinished {
                 orphans::orphan_with_retries(&control.store, &id).await?;
             }
@@ -230,6 +241,8 @@ impl ControlService {
             })
         };
 
+        // Poll until the tasks have stopped. A gradual drain would take too long, so it is cut
+        // short.
         let start = Instant::now();
         let mut connected_at = start;
         while connected_at.elapsed() < STOP_TIMEOUT
@@ -288,6 +301,8 @@ impl Scan for ListNodesRequest {
 
         tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
+
+            // The merged view lists a pair once, under its Engine.
             let node = if !merge_pairs {
                 Some(node)
             } else if pairs::hiding_engine(tx, &node)?.is_none() {

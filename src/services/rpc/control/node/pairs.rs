@@ -54,6 +54,7 @@ pub(super) fn create(
         return Ok(());
     }
 
+    // A new pair needs a manager, and a node that is not itself the `swarmd` of a pair.
     if swarmd.role() != NodeRole::Manager {
         return Err(ControlError::precondition(format!(
             "cannot pair node {manager_id}: not a manager"
@@ -78,6 +79,7 @@ pub(super) fn create(
         pair::inherit_placement(&mut engine, previous.as_deref(), &swarmd, availability);
     }
 
+    // Detach any former partners, so that none keeps a link to either node.
     if pair::engine_id(&swarmd) != Some(&engine.id) {
         unpair(tx, &mut swarmd)?;
     }

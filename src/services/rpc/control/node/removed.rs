@@ -386,6 +386,8 @@ fn describe(
 fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let mut cluster = default_cluster(tx)?;
 
+    // The revocation is in the cluster object or, if that had no room for it, only in the removal
+    // record.
     let stored = tx.get_record::<StoredRemovedNode>(id)?;
     let removed = match cluster.blacklisted_certificates.remove(id) {
         Some(revocation) => Some(describe(id, &revocation, stored.clone())),
@@ -393,6 +395,8 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
 
+    // Rebuild the node from the copy that was saved at its removal, or from its ID alone if there
+    // is none.
     let encoded = stored.as_ref().map(|stored| stored.node.as_slice());
     let mut node = Node::decode(encoded.unwrap_or_default()).unwrap_or_default();
     id.clone_into(&mut node.id);

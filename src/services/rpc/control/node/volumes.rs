@@ -58,6 +58,8 @@ pub(super) async fn release(
     }
 }
 
+/// Releases the requested copies of a local volume, except those in use. Fails if that leaves
+/// nothing to release.
 async fn release_local(
     control: &ControlService,
     request: ReleaseVolumeRequest,
@@ -72,6 +74,7 @@ async fn release_local(
         return Err(ControlError::not_found("record of volume", &name));
     }
 
+    // Check for users within the write transaction, since a task may have started after the search.
     let released = edit_all(control, keys, move |tx, volume, copy| {
         let is_released = matches(volume, copy) && !is_in_use(tx, volume, copy)?;
         Ok(if is_released {
@@ -219,6 +222,7 @@ fn edit(
     let mut changed = Vec::new();
     let mut released = Vec::new();
 
+    // Rebuild each service's list of copies, applying the caller's choice to every copy.
     for service in stored::services(&old) {
         let mut copies = Vec::new();
         for copy in stored::copies_of(&old, service) {
@@ -269,6 +273,7 @@ fn edit(
         stored::put(tx, &new)?;
     }
 
+    // With the record stored, update the pins and tasks that relied on the changed copies.
     for (service, node_id) in released {
         pin::void_if_lost(tx, service, &node_id)?;
     }

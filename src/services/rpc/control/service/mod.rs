@@ -138,6 +138,8 @@ impl Scan for ListServicesRequest {
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         let runtimes = Values::new(&filters.runtimes)?;
         let by_runtime = runtimes.selector(By::Runtime);
+
+        // Narrow the scan with one index. All filters are then applied to each candidate.
         let by = first_or_all(names.selectors().into_iter().chain([by_runtime]));
 
         tx.try_each(by, |service: Arc<Service>| {
@@ -206,15 +208,19 @@ pub(super) fn create(
         ..Default::default()
     };
 
+    // A scheduled job idles until it is due, whereas any other job runs at once.
     if task::schedule(&service).is_some() {
         set_run(&mut service, 0, None);
         set_idle(&mut service, time::now());
     } else if task::is_job(&service) {
         set_run(&mut service, 0, Some(time::now()));
     }
+
+    // A service with a release command gets no tasks until that has succeeded.
     let first_hold = hold::for_spec(tx, None, service.spec());
     set_hold(&mut service, first_hold, time::now());
 
+    // These checks depend on other objects, so they must run in the transaction.
     check_volumes(tx, &service)?;
     let spec = service.spec();
     limits::check(tx, spec, None)?;

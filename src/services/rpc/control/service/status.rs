@@ -39,6 +39,7 @@ impl ControlService {
                 Nodes::read_unreported(tx)?
             };
 
+            // A request may repeat an ID, so compute each status only once.
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
@@ -64,6 +65,7 @@ impl ControlService {
             Ok((statuses, texts))
         });
 
+        // The response message has no field for warnings, so they travel as metadata.
         let mut response = response.await?;
         let texts = std::mem::take(&mut response.get_mut().1);
         warnings::attach(response.metadata_mut(), &texts);
@@ -170,6 +172,8 @@ fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
         return Ok(0);
     }
 
+    // Find the running tasks of old revisions, and the slots that already have a stop-first
+    // replacement.
     let mut reached_slots = HashSet::new();
     let mut running = Vec::new();
     let mut has_new_task = false;
@@ -196,6 +200,8 @@ fn count_superseded(tx: &ReadTx, id: &str) -> ControlResult<u64> {
         && !has_new_task
         && reached_slots.is_empty();
 
+    // Count the old tasks in those slots. While the release command runs, any slot counts, up to
+    // the parallelism.
     let mut count: usize = 0;
     for old in &running {
         if (awaits_first_slot || reached_slots.contains(&SlotKey::of(old, &service)))

@@ -79,6 +79,7 @@ impl ControlService {
                 variables::check_new_places(new, stored_spec)?;
             }
 
+            // Claim the ports first, because a transaction cannot wait for that.
             let claim =
                 claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
             control
@@ -119,6 +120,7 @@ pub(crate) fn update(
         change.rollback = false;
     }
 
+    // Validate the request against the stored service.
     let new = if change.rollback {
         service.previous_spec()
     } else {
@@ -131,6 +133,7 @@ pub(crate) fn update(
     check_secrets_and_configs(tx, &change.spec)?;
     check_immutable_fields(&old, &change.spec)?;
 
+    // Install the new spec. The steps below compare the result with the service as it was before.
     let version = expected_version(&service, change.version);
     let before = tx.get::<Service>(&service.id)?.unwrap_or_default();
     let keeps_run = !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Stop;
@@ -153,6 +156,7 @@ pub(crate) fn update(
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
     }
 
+    // For a job, the update may also start a run or change the schedule.
     if task::schedule(&service).is_none() && task::schedule(&before).is_none() {
         rerun_unscheduled_job(&mut service, &before, keeps_run);
     } else {
@@ -170,6 +174,8 @@ pub(crate) fn update(
     limits::check(tx, service.spec(), Some(&old))?;
     check_ingress_available(tx, service.spec())?;
 
+    // Bring the records of the service's volumes and registry credentials in line with the new
+    // spec.
     pin::record(tx, &service, Some(&old))?;
     if change.rollback {
         pin::check_return(tx, &service)?;
@@ -178,6 +184,7 @@ pub(crate) fn update(
     restore::data::bar_specs_if_awaiting(tx, &service)?;
     record_credential(tx, &service, Some(&before))?;
 
+    // The store rejects the write if the service has changed since this version.
     set_version(&mut service, version);
     Ok(tx.update(service)?)
 }

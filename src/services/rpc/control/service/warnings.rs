@@ -55,6 +55,8 @@ pub(super) async fn respond<T>(
 ) -> Response<T> {
     let store = &control.store;
     let container = service.spec().task().container();
+
+    // Start with the warnings about what this write has or has not set in motion.
     let mut texts: Vec<String> = Vec::new();
     texts.extend(old.as_deref().and_then(|old| describe_stop(old, &service)));
     if let Some(old) = &old
@@ -234,6 +236,7 @@ fn collect(
     old: Option<&ServiceSpec>,
     advises_on_affinity: bool,
 ) -> Result<Vec<String>, StoreError> {
+    // Warn of labels that have no effect.
     let mut texts = Vec::new();
     for ignored in dependencies::ignored(view, service)? {
         texts.push(format!(
@@ -250,6 +253,7 @@ fn collect(
         ));
     }
 
+    // Warn of secrets and mounts that may not be what the operator expects.
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
@@ -282,6 +286,8 @@ fn collect(
         }
     }
 
+    // Search for data on other nodes only if this write can separate a task from it, as a change of
+    // constraints or mounts can.
     let may_miss_data = match old.map(ServiceSpec::task) {
         Some(old) => {
             old.placement().constraints != replica.constraints
@@ -340,6 +346,7 @@ fn cluster_mounts(
             ));
         }
 
+        // An update that overlaps old and new tasks cannot do so on an exclusive volume.
         let is_exclusive = |volume: &Arc<Volume>| claims::is_exclusive(volume, claim.is_writer);
         if let Some(overlap) = Overlap::of(spec)
             && volumes.iter().any(is_exclusive)
@@ -352,6 +359,7 @@ fn cluster_mounts(
             ));
         }
 
+        // On a shared volume it can, which gives a single replica a second writer.
         let is_shared =
             |volume: &Arc<Volume>| volume.spec().access_mode().sharing() == Sharing::All;
         let is_sole_writer = claim.is_writer && task::replicas(service) == 1;
@@ -390,6 +398,8 @@ fn mistaken_local_mounts(view: &ReadTx, spec: &ServiceSpec) -> Result<Vec<String
 
 /// Warns of other services that are tied to a cluster volume which they cannot share with this one.
 fn rivals(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
+    // Find the volumes that this service needs for itself. A mount of a group names no particular
+    // volume.
     let mut exclusive = Vec::new();
     let mounts = claims::claims(service.spec().task());
     for claim in mounts.iter().take(CLAIMS_MAX) {
@@ -404,6 +414,7 @@ fn rivals(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
         return Ok(Vec::new());
     }
 
+    // Name one competing service for each of them.
     let services = view.find::<Service>(By::All)?;
     let name = &service.spec().annotations().name;
     let mut texts = Vec::new();
@@ -463,6 +474,7 @@ fn missed_data(
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<String>, StoreError> {
+    // Examine the slots that have data. If none has, the first slot stands for all.
     let mut slots: Vec<u64> = stored::slots_with_data(view, service)?
         .into_keys()
         .take(SLOTS_MAX)
@@ -527,6 +539,7 @@ fn missed_data(
             }
         }
 
+        // A new service may be about to write to the very copy that another service uses.
         if old.is_none() && task::replicas(service) > 0 {
             let mut shared = foreign.iter().filter(|home| node_ids == [&home.node_id]);
             if let Some(home) =
@@ -537,6 +550,7 @@ fn missed_data(
         }
     }
 
+    // Data that is left behind goes first, since the number of warnings is limited.
     if !left.is_empty() {
         let left = list(&by_node(left));
         texts.insert(0, format!("service {name} is now pinned, and leaves the data of {left} behind; no data is copied"));
@@ -626,6 +640,9 @@ fn replaced_secrets(
         .iter()
         .map(|reference| (&reference.secret_name, &reference.secret_id))
         .collect();
+
+    // A secret was rotated if its name now has another ID, and the former ID is kept as an old
+    // version.
     let mut names = BTreeSet::new();
     for before in &old.task().container().secrets {
         if ids

@@ -68,6 +68,8 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
         }
     }
 
+    // Nodes receive only the configs that a task references, so a credential spec's config must be
+    // among them.
     if let Some(privileges::credential_spec::Source::Config(id)) =
         container.privileges().credential_spec().source.as_ref()
         && !runtime_config_ids.contains(id.as_str())

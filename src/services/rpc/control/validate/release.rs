@@ -51,6 +51,8 @@ pub(crate) fn check_volumes(tx: &Tx, service: &Service) -> ControlResult<()> {
     Ok(())
 }
 
+/// Returns the reason why a release command could not use the service's volumes while the service's
+/// own tasks are running.
 fn volume_obstacle(tx: &Tx, service: &Service) -> Result<Option<String>, StoreError> {
     let spec = service.spec();
     let mounts = &spec.task().container().mounts;

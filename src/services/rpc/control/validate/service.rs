@@ -228,6 +228,7 @@ fn check_endpoint(endpoint: &EndpointSpec) -> ControlResult<()> {
             }
         }
 
+        // Port 0 asks for any free port, so it may occur more than once.
         let is_new = published.insert((port.protocol, port.published_port));
         if port.published_port != 0 && !is_new {
             return Err(ControlError::invalid(

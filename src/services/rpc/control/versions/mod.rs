@@ -92,6 +92,8 @@ pub(super) fn update<T: Versioned>(
     let mut stored = Arc::unwrap_or_clone(fetch::<T>(&*tx, requested.id())?);
     set_version(&mut stored, version);
 
+    // Only the labels and the data can change. The data is compared in constant time, so that the
+    // timing reveals nothing about a secret.
     let annotations = requested.annotations_mut().clone();
     let name = &annotations.name;
     let data = requested.data_mut();
@@ -130,6 +132,8 @@ pub(super) fn update<T: Versioned>(
         return Err(immutable(&detail));
     }
 
+    // The data under an ID never changes, so the stored object becomes an old version, and a new
+    // object takes over its name.
     requested.check()?;
     retire(tx, stored, &requested)?;
     *requested.id_mut() = ids::new_id();

@@ -125,6 +125,7 @@ impl Claims {
     pub(super) fn judge(&mut self, host: &str, is_live: bool, now: Instant) -> Verdict {
         self.forget_silent_rival(now);
 
+        // Once a copy has been detected, only the original host is admitted.
         if let Some((Rival::Copy(duplicate), called_at)) = &mut self.rival {
             if host == duplicate.original {
                 return Verdict::Admit;
@@ -135,6 +136,7 @@ impl Claims {
             return Verdict::Refuse(duplicate.clone());
         }
 
+        // There is a conflict only if another host has a live session.
         let Some(original) = self
             .holder
             .clone()

@@ -62,6 +62,7 @@ impl Collector {
         let has_ended = status.state > RUNNING;
         let has_completed = status.state == COMPLETE;
 
+        // For a task that is already listed, only its end is news.
         let unknown = &mut self.inventory.unknown;
         if let Some(placeholder) = unknown.get_mut(task_id) {
             if placeholder.has_ended || !has_ended {
@@ -74,6 +75,7 @@ impl Collector {
             return (was_last && has_assignments).then(|| self.inventory.clone());
         }
 
+        // New tasks are listed only until the node gets its assignments.
         if has_assignments || !is_valid_id(task_id) {
             return None;
         }

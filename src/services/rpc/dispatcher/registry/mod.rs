@@ -252,6 +252,7 @@ impl Registry {
     ) -> Result<(), DispatcherError> {
         let entry = ensure_entry(&mut self.entries, node_id);
 
+        // The count resets only after a whole period without an accepted registration.
         let is_recent = |at| now - at <= rate_limit_period;
         if !rate_limit_period.is_zero() {
             if !entry.last_admitted_at.is_some_and(is_recent) {
