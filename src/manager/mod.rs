@@ -96,6 +96,7 @@ impl Manager {
         let store = started.store;
         let directory = started.directory;
 
+        // Start the background tasks that every manager runs, whether or not it leads.
         if started.joined {
             let progress = JoinProgress {
                 node_id: config.security.current().node_id().to_owned(),
@@ -124,6 +125,8 @@ impl Manager {
             verify::verify_after_start(store.clone(), stop)
         });
 
+        // Besides the caller's role, authorization checks that it is no replaced host, and that a
+        // paired Engine calls by the permitted path.
         let nodes = store.clone();
         let own_id = config.security.current().node_id().to_owned();
         let old_hosts = services.old_hosts.clone();
@@ -136,12 +139,14 @@ impl Manager {
                 .with_epoch(directory.epoch().id),
         );
 
+        // Requests for the leader go through the proxy.
         let host = services.collector.host.clone();
         let lookup = &services.admin.leader_lookup;
         let reader = DirectReader::new(services.control.clone(), lookup.clone());
         let proxy = Proxy::new(lookup.clone(), config.security.clone());
         let failure_rx = watch_failures(&config, &member, directory, started.fence, &mut tasks);
 
+        // Each listener has its own routes and health service.
         let serving = |service| {
             let health = HealthService::with_liveness(services.admin.liveness.clone());
             health.set_serving(service, true);
@@ -181,6 +186,7 @@ impl Manager {
         });
         tasks.spawn("remote port", |stop| serve_remote(config.remote, stop));
 
+        // Finally, run the leader services during each term in which this member leads.
         let term_context = terms::LeaderTermContext {
             member: member.clone(),
             store: store.clone(),

@@ -89,6 +89,8 @@ pub fn renew_certificate(
     passphrases: &CaPassphrases,
     clock: &Clock,
 ) -> anyhow::Result<Renewal> {
+    // Read the old certificate, which may be damaged. If it is readable, it can rule out a worker
+    // early.
     let dir = StateDir::open_existing(dir)?;
     let node_key = NodeKey::read(&dir, unlock_keys)?;
     let key_file = KeyFile::new(&dir.certificates(), node_key.kek.clone());
@@ -115,6 +117,7 @@ pub fn renew_certificate(
         (Err(error), None) => return Err(error.into()),
     };
 
+    // Check against the store that the node is still a manager, and that the Engine is its partner.
     let store = Store::open(stores.db?)?;
     let cluster = store.view(|view| view.get::<Cluster>(&cluster_id))?;
     let cluster =
@@ -129,6 +132,7 @@ pub fn renew_certificate(
         "node {node_id} was demoted or removed; join with an empty state directory and a join token"
     );
 
+    // Sign a new key with the stored root CA and the configured lifetime, as the leader would.
     let cluster = Cluster::clone(&cluster);
     let root = cluster.root_ca.unwrap_or_default();
     let config = cluster.spec.and_then(|spec| spec.ca_config);

@@ -67,11 +67,14 @@ pub(crate) async fn collect_within<T>(
     results.into_iter().flatten().flatten().collect()
 }
 
+/// Asks the manager at `addr` about its log and epoch. Returns `None` if nothing there bears on
+/// this manager's decisions.
 async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<Response> {
     if addr.is_empty() {
         return None;
     }
 
+    // A manager that fails the handshake may still be running, for example while it is locked.
     let mut client = match connect_manager(security, addr).await {
         Ok(channel) => PeerClient::new(channel),
         Err(error) if error.is_refused() => return None,
@@ -103,6 +106,8 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
     if peer.instance == handshake::instance_id() {
         return None;
     }
+
+    // A peer that is attempting a forced recovery reports only the end of its log.
     if let Some(LogEnd { term, index }) = peer.recovering {
         return Some(Response::Rival(PeerReport {
             addr: addr.to_owned(),
@@ -111,6 +116,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<R
             ..PeerReport::default()
         }));
     }
+
     // A joining manager has no history yet.
     if peer.last_index == 0 {
         return None;

@@ -94,8 +94,12 @@ pub(crate) async fn start_member(
         tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
     }
 
+    // Announce a forced recovery before opening the data, which can be slow, so that another
+    // manager that attempts one sees ours.
     let opening = request.map(|_| announce_recovery(config, 0, LogEnd::default()));
     let mut stubs: Vec<InterimServer> = opening.transpose()?.into_iter().collect();
+
+    // The block catches early returns, so that the announcing servers are always stopped below.
     let started = async {
         let data = match open(config).await {
             Err(error) if !error.is_corruption() => return Err(error),
@@ -254,6 +258,7 @@ async fn choose_and_start(
         await_leadership(&started.member).await?;
     }
 
+    // Commit the pause before anything is served, and only then clear its marker.
     if let Some(text) = Marker::PausePending.read(dir)? {
         let node_id = config.security.current().node_id().to_owned();
         pause(&started.member, &started.store, &node_id).await?;
@@ -353,6 +358,8 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
             return Err(ManagerError::DataOfOtherNode(owner.node_id.clone()));
         }
 
+        // Take the members from the end of the log, which may have changes that the store has not
+        // applied.
         verify::verify_after_abort(&dir, &db)?;
         let store = Store::open(db)?;
         let members = members_at_end(&log, &store.membership(), store.applied())?;
@@ -422,6 +429,7 @@ async fn choose_mode(
         addrs.remove(&config.advertise.to_string());
     }
 
+    // Wait longer for answers if overlooking a live peer could split the cluster.
     let has_moved = matches!(data, RaftData::Intact(log) if log.new_address);
     let timeout = if request.is_none() && !has_moved {
         PROBE_TIMEOUT
@@ -521,6 +529,7 @@ async fn join(
     };
     fail::fail_point!("join::responded");
 
+    // Entries that were received under another raft ID or epoch cannot be kept.
     let id_or_epoch_changed =
         admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
     if id_or_epoch_changed && data.log.last_index() > 0 {
@@ -548,6 +557,7 @@ async fn store_admission(
     data.log.set_epoch(&admission.epoch)?;
     config.security.set_epoch(Some(admission.epoch.id));
 
+    // Engines do not announce their addresses, so save them for a restart during the catch-up.
     if config.allow_engine_managers {
         let members = admission.members.iter();
         let addrs: BTreeMap<_, _> = members.map(|peer| (peer.raft_id, &peer.addr)).collect();
@@ -656,6 +666,7 @@ async fn launch(
         }
     }
 
+    // Settle the fence before raft starts, so that a fenced member never votes.
     let mut stored =
         StoredFence::load(config.state_dir.clone(), directory.epoch().clone(), raft_id);
     stored.fence.observe(false, peers);
@@ -676,6 +687,8 @@ async fn launch(
         move || verify::prepare_abort(&dir, &store)
     });
 
+    // The member and its transport need each other, so the transport gets the member's handle
+    // afterwards.
     let (transport, attach) = Transport::new(
         directory.clone(),
         config.security.clone(),

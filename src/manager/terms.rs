@@ -58,6 +58,7 @@ pub(crate) async fn run(terms: LeaderTermContext, stop: CancellationToken) {
         match outcome {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
+                // Only failures in quick succession lengthen the backoff.
                 if start.elapsed() >= BACKOFF_RESET_AFTER {
                     backoff.reset();
                 }

@@ -109,6 +109,7 @@ impl Services {
             tasks.spawn_abortable("gossip", rendezvous.run());
         }
 
+        // Create the parts that several services share.
         let admin = start_admin(config, started, started_at, tasks);
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();

@@ -200,6 +200,8 @@ pub(crate) async fn join(
     }
     JoinStage::RaftJoin.begin();
 
+    // The leader dials back before it admits anyone. Raft is not running yet, so a stub server
+    // answers, and passes on any vote requests.
     let (vote_tx, votes) = mpsc::channel(1);
     let security = joiner.security;
     let capabilities = joiner.capabilities;
@@ -224,6 +226,8 @@ pub(crate) async fn join(
         result
     };
 
+    // A sole Engine can lose its quorum by adding this node, and fail to respond. Its vote request
+    // then proves the admission.
     let result = tokio::select! {
         () = joiner.stop.cancelled() => Err(JoinGroupError::Stopped),
         Some(admission) = client.admission_by_vote(votes) => Ok(admission),
@@ -447,6 +451,8 @@ impl JoinClient<'_> {
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
             .map_err(|status| JoinGroupError::from_response(address, status))?;
 
+        // Refuse a Docker Engine unless those are allowed, this very process, another joiner, and a
+        // manager of another epoch.
         let address = address.to_owned();
         match &peer {
             None if !self.allow_engine_managers => Err(JoinGroupError::EngineManager(address)),
@@ -481,6 +487,9 @@ impl JoinClient<'_> {
     ) -> Result<MixedJoin, JoinGroupError> {
         let refused = |status| JoinGroupError::from_response(address, status);
         let members = list_members(channel.clone()).await.map_err(refused)?;
+
+        // If this node is already listed, its raft ID may belong to an earlier log. Reusing that ID
+        // would forget the votes and entries that it has acknowledged.
         let own_id = own_raft_id(self.security, &members);
         let is_issued_for_this_log = self.marker(UNLISTED_MARKER)?.is_some();
         let unsafe_id = if is_issued_for_this_log { None } else { own_id };
@@ -526,6 +535,8 @@ impl JoinClient<'_> {
                 .is_some_and(|peer| peer.allows_engine_managers);
         let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
 
+        // A new member checks for itself what an Engine leader would not. A running member, which
+        // has a `hello`, only updates its address.
         let mut unsafe_id = None;
         if may_have_engines && self.hello.is_none() {
             match self.check_mixed_group(address, &channel, is_engine).await? {

@@ -285,6 +285,7 @@ impl Planner {
             )));
         }
 
+        // Replace this member's own view of its peers with the leader's.
         let mut members = Group::members(&self.member).ok_or_else(stopping)?;
         for node in response.into_inner().nodes {
             if let Some(status) = &node.manager_status
@@ -333,6 +334,8 @@ async fn relay(
 ) -> Result<PlanResult, Status> {
     child.send_setup(setup, keys).await.map_err(failed)?;
 
+    // For a deploy, the child opens a socket against which the client runs its command. The
+    // client's only valid message is that this command has exited.
     let mut is_command_running = false;
     loop {
         tokio::select! {

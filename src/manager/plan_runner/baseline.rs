@@ -78,6 +78,7 @@ fn is_unsettled(
         return Ok(false);
     }
 
+    // Examine one task of each group that waits for the same reason.
     for (_, task) in waits.groups(service, nodes)? {
         if is_refused(&task) || nodes.of_task(&task).is_some_and(task::is_down) {
             continue;
@@ -92,6 +93,8 @@ fn is_unsettled(
 /// Returns doctor's findings about nodes and services, the critical ones first. The errors of tasks
 /// are left out, because they may contain the values of variables.
 fn find_problems(view: &ReadTx, members: &[MemberView]) -> Result<Vec<String>, StoreError> {
+    // Doctor's checks take a manager's status. The copy runs no raft, so build one from the member
+    // list.
     let mut status = StatusResponse {
         // The copy always has a leader, and the checks do not care which member that is.
         leader_raft_id: 1,

@@ -72,6 +72,7 @@ pub(super) fn describe(
     let old_task = old.spec().task();
     let new_task = new.spec().task();
 
+    // The most important changes come first, since the list is cut off at the end.
     let mut phrases = Vec::new();
     phrases.extend(describe_image(
         &old_task.container().image,
@@ -96,6 +97,8 @@ pub(super) fn describe(
     // A part whose main settings are unchanged differs in some detail, and is only named.
     let mut others = Vec::new();
     for part in changed_parts(old.spec(), new.spec()) {
+        // Other parts, such as the environment, may contain passwords. Their values are shown only
+        // on request.
         let is_public = matches!(
             part,
             SpecPart::Mounts
@@ -170,6 +173,9 @@ fn settings(view: &ReadTx, spec: &ServiceSpec, part: SpecPart) -> Result<Setting
     let mut set = |name: String, value: &str| {
         settings.insert((name, None), value.to_owned());
     };
+
+    // Flatten the part into named values. Ports, networks and constraints are wholly in the name,
+    // so they show as added or removed, never as changed.
     match part {
         SpecPart::Command => {
             let words = [container.command.as_slice(), container.args.as_slice()].concat();
@@ -207,6 +213,8 @@ fn settings(view: &ReadTx, spec: &ServiceSpec, part: SpecPart) -> Result<Setting
                     _ => "mount",
                 };
                 let access = if mount.readonly { ":ro" } else { "" };
+
+                // A mount is identified by its target, so a new source shows as a change.
                 let key = (kind.to_owned(), Some(mount.target.clone()));
                 settings.insert(key, format!("{}{access}", mount.source));
             }

@@ -24,6 +24,7 @@ pub(super) fn describe(
 ) -> Result<(), StoreError> {
     describe_left(plan, service_id, before, after)?;
 
+    // Some risks show in the specs alone.
     if let Some(old) = before.get::<Service>(service_id)?
         && let Some(new) = after.get::<Service>(service_id)?
     {
@@ -42,6 +43,7 @@ pub(super) fn describe(
         }
     }
 
+    // The others depend on which tasks were moved or replaced.
     let paths = abandoned_bind_sources(service_id, before, after)?;
     if !paths.is_empty() {
         plan.warnings
@@ -155,6 +157,7 @@ fn describe_left(
     before: &ReadTx,
     after: &ReadTx,
 ) -> Result<(), StoreError> {
+    // Data is left behind where the service wrote to a volume on a node, and no longer does.
     let old_places = places(before, service_id)?;
     let new_places = places(after, service_id)?;
     for place @ (volume, node_id) in old_places.keys() {
@@ -170,6 +173,7 @@ fn describe_left(
         return Ok(());
     }
 
+    // At each new place, the service finds either a copy from earlier or an empty volume.
     let mut starts = BTreeSet::new();
     for (place @ (volume, node_id), slot) in &new_places {
         if old_places.contains_key(place) {
@@ -213,6 +217,7 @@ fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, Store
         }
     }
 
+    // Add the recorded nodes of the volumes, which cover the replicas that do not run.
     if !stored::policy(view, &service)?.is_recorded() {
         return Ok(places);
     }

@@ -149,6 +149,7 @@ impl Journal {
         Ok(())
     }
 
+    /// Records the effect of a task's change in the trace of its service.
     fn observe_task(
         &mut self,
         change: &Change,
@@ -159,12 +160,15 @@ impl Journal {
             return Ok(());
         }
 
+        // Count a completion once, and only for a task that was created during the plan.
         let has_completed = task::is_completed_job_task(task)
             && change
                 .old::<Task>()
                 .is_some_and(|old| !task::is_terminal(old))
             && self.baseline.view.get::<Task>(&task.id)?.is_none();
 
+        // A release command runs as a job of its own, but is reported under the service that owns
+        // it.
         let owner = owner_id(task.service_annotations());
         let trace = self.trace(owner.unwrap_or(&task.service_id))?;
         if owner.is_some() {

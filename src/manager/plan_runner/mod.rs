@@ -176,6 +176,8 @@ impl PlanRunner {
         let proposals = LocalProposer::attach(&store);
         tasks.spawn(commit(store.clone(), proposals, events, journal.clone()));
 
+        // Run the real controllers against simulated nodes and plugins. Services start in order, so
+        // the last one signals that all have loaded.
         let allocator = Allocator::default();
         let loaded = Arc::new(Notify::new());
         let mut services = task_controllers(
@@ -197,6 +199,7 @@ impl PlanRunner {
         });
         unless_failed(&mut tasks, loaded.notified()).await?;
 
+        // Requests go through the real control API, so that they are validated as in the cluster.
         let group = Arc::new(FixedGroup::new(copy.members.clone(), copy.host_subnets));
         let control = ControlService::new(
             store.clone(),
@@ -233,11 +236,14 @@ impl PlanRunner {
         unless_failed(&mut tasks, self.run(action, missing_images)).await?
     }
 
+    /// Carries out the action on the copy, lets the controllers settle, and reports the difference.
     async fn run(
         &self,
         action: &PlanAction,
         missing_images: &[ImageRef],
     ) -> Result<PlanReport, PlanError> {
+        // A deploy's requests have already been made. Keep this state, since a rollback may undo
+        // them.
         let requested = self.view();
         self.journal.lock().end_requests();
 
@@ -308,6 +314,7 @@ impl PlanRunner {
 
     /// Marks the nodes of some hosts as down, as the dispatcher does once they have fallen silent.
     async fn lose(&self, node_ids: &[String]) -> Result<QuorumPlan, PlanError> {
+        // Losing a host takes both nodes of a pair.
         let mut lost_ids = BTreeSet::new();
         for id in node_ids {
             let node = self.node(id)?;

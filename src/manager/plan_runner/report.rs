@@ -66,6 +66,8 @@ pub(super) fn complete(
             !plan.unplaced.is_empty()
         };
 
+        // List the services to which something happens. Those that were deployed unchanged are only
+        // counted.
         if plan.verb() != PlanVerb::Keep || !plan.effects.is_empty() || !plan.warnings.is_empty() {
             report.services.push(plan);
         } else if trace.is_requested {
@@ -85,6 +87,7 @@ pub(super) fn complete(
         .existing_problems
         .clone_from(&states.baseline.problems);
 
+    // State what the simulation takes for granted.
     let mut assumptions = vec![
         "images exist",
         "programs start",
@@ -108,6 +111,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// Describes what happens to one service.
     fn service(&self, id: &str, trace: &ServiceTrace) -> Result<ServicePlan, StoreError> {
         let States {
             baseline,
@@ -121,6 +125,7 @@ impl Comparison<'_> {
             return Ok(ServicePlan::default());
         };
 
+        // What the client asked for follows from the specs before and after its requests.
         let mut plan = ServicePlan {
             name: named.spec().annotations().name.clone(),
             serving_before: trace.serving_before,
@@ -141,6 +146,7 @@ impl Comparison<'_> {
             }
         }
 
+        // What that leads to follows from the state in which the controllers have settled.
         if let Some(service) = after.get::<Service>(id)? {
             let progress = Progress::of(after, &service, &self.nodes)?;
             let tasks = after.find::<Task>(By::ServiceId(service.id.clone()))?;
@@ -247,6 +253,8 @@ impl Comparison<'_> {
             }
         }
 
+        // Explain one task per group, up to a limit, and merge the groups with the same
+        // explanation.
         let mut by_reason = BTreeMap::<String, u64>::new();
         for (position, (count, task)) in groups.into_values().enumerate() {
             let reason = if !self.has_quorum {
@@ -307,6 +315,7 @@ impl Comparison<'_> {
             warnings.push(format!("{replicas} cannot start: {reason}"));
         }
 
+        // A moved replica may wait for a dependency, and cannot take its bind mounts along.
         if plan.moved > 0
             && let Some(dependency) = self.missing_dependency(service)?
         {
@@ -383,6 +392,7 @@ impl Comparison<'_> {
             return Ok(None);
         }
 
+        // First look for what keeps the rollout from starting.
         if self.gets_missing_image(&sent)? {
             let image = &sent.spec().task().container().image;
             return Ok(Some(format!(
@@ -394,6 +404,7 @@ impl Comparison<'_> {
                 .map(Some);
         }
 
+        // Otherwise see how it ended. If the spec is no longer the one sent, it was rolled back.
         let phase = Phase::of(&service);
         let outcome = if service.spec != sent.spec {
             "the update fails and is rolled back"
@@ -466,6 +477,7 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
         ));
     }
 
+    // Describe the worst moment, if availability dips on the way.
     let is_disturbed =
         plan.replaced > 0 || plan.fewest_serving < plan.serving_before.min(plan.serving_after);
     if is_disturbed && plan.fewest_serving > 0 {
@@ -477,6 +489,7 @@ fn effects(plan: &ServicePlan, service: &Service, trace: &ServiceTrace) -> Vec<S
         effects.push("down for one restart".to_owned());
     }
 
+    // Describe the final state, if it differs from the first.
     if stays_down(plan) {
         effects.push("stays down".to_owned());
     } else if plan.serving_after != plan.serving_before {

@@ -86,6 +86,9 @@ impl PeerMonitor {
                 reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
 
+            // Update the fence, which keeps this member out of elections if the cluster was
+            // recovered without it. Only a member without a leader believes that its node was
+            // removed.
             let fence = &mut self.stored.fence;
             fence.observe(has_leader(&self.member.status()), &peers);
             if fence.is_leaderless()
@@ -117,6 +120,8 @@ impl PeerMonitor {
         );
         targets.extend(self.directory.opaque_peers().into_keys());
 
+        // Former members may return, so check on them occasionally. Without a leader, try every
+        // known address.
         if round.is_multiple_of(FORMER_MEMBER_ROUNDS) {
             let former = &self.directory.epoch().former_members;
             targets.extend(former.iter().map(|member| member.addr.clone()));
@@ -125,6 +130,7 @@ impl PeerMonitor {
             targets.extend(self.managers.iter().cloned().chain(reported_addrs));
         }
 
+        // Members that raft already reaches need no probe while there is a leader.
         for member in &status.members {
             if member.reachable && has_leader {
                 targets.remove(&member.addr);
@@ -150,6 +156,7 @@ impl PeerMonitor {
         // epoch.
         others.sort_by_key(|peer| (peer.leader.is_none(), !peer.epoch.succeeds(own.id)));
 
+        // A side has a leader if any of its members reports one.
         let is_led = |epoch: u64| {
             let mut members = peers.iter().filter(|peer| peer.epoch.id == epoch);
             members.any(|peer| peer.leader.is_some())
@@ -159,6 +166,7 @@ impl PeerMonitor {
             has_leader: !fence.is_leaderless() || is_led(own.id),
         };
 
+        // Compare each peer's side with ours, to tell the operator which one to keep.
         let describe = |peer: &PeerReport| {
             let side = Side {
                 epoch: &peer.epoch,
@@ -182,6 +190,7 @@ impl PeerMonitor {
         };
         let mut others: Vec<SplitBrainPeer> = others.into_iter().map(describe).collect();
 
+        // Add the cause of the fence if no manager of its epoch has answered.
         if let Some(successor) = fence.record().successor()
             && others.iter().all(|peer| peer.epoch != successor.epoch)
         {
@@ -204,6 +213,7 @@ impl PeerMonitor {
         let previous = self.directory.split_brain();
         let can_rejoin = other_epoch_peers.iter().all(|peer| !peer.is_same_node);
 
+        // Log each peer when it first appears, and then periodically.
         for peer in &other_epoch_peers {
             let is_new = previous.iter().all(|known| known.addr != peer.addr);
             if is_new || round.is_multiple_of(ALARM_LOG_ROUNDS) {
