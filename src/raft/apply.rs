@@ -317,6 +317,8 @@ impl<M: StateMachine> Applier<M> {
             return Ok(ApplyStep::Idle);
         };
 
+        // A full disk is not fatal. The task is kept for a retry, unless the database must be
+        // reopened first, in which case all further writes are abandoned.
         match self.run(&task) {
             Ok(()) => {}
             Err(DiskError::Broken(reason)) => {
@@ -353,6 +355,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn run(&mut self, task: &ApplyTask) -> Result<(), DiskError> {
+        // Even after writes are abandoned, a term must end, so that waiting proposals fail.
         if self.abandoned && !matches!(task, ApplyTask::EndTerm(_)) {
             return Ok(());
         }

@@ -61,6 +61,8 @@ pub(crate) fn message_from_wire(
     converted.index = message.index.unwrap_or_default();
     converted.commit = message.commit.unwrap_or_default();
     converted.reject = message.reject.unwrap_or_default();
+
+    // The wire format has no field for the commit term, so it travels in an unused `reject_hint`.
     if carries_commit_term(msg_type) {
         converted.commit_term = message.reject_hint();
     } else {
@@ -74,6 +76,7 @@ pub(crate) fn message_from_wire(
     let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_from_wire).collect();
     converted.set_entries(entries?.into());
 
+    // Docker Engines may attach an empty snapshot to any message, which counts as none.
     match message.snapshot.filter(|snapshot| !is_empty(snapshot)) {
         Some(snapshot) => converted.set_snapshot(snapshot_from_wire(snapshot)?),
         None if msg_type == eraftpb::MessageType::MsgSnapshot => {

@@ -355,6 +355,8 @@ impl<L: LogStore> LogView<L> {
             return Err(HistoryError::Compacted);
         }
 
+        // A repair drops a corrupt entry by compaction, so the caller is told the same as it would
+        // be afterwards.
         let entries = self
             .read(low, to + 1, HISTORY_PART_BYTES)
             .map_err(|error| match self.schedule_repair(low, error) {
@@ -366,6 +368,8 @@ impl<L: LogStore> LogView<L> {
         };
         let through = last.index;
 
+        // `through` also covers the entries that are filtered out here, so that the caller always
+        // advances.
         let requests = entries
             .into_iter()
             .filter(|entry| entry.entry_type == EntryType::EntryNormal && !entry.data.is_empty())

@@ -166,6 +166,8 @@ impl ConfChanges {
                 target,
                 deadline,
             } => {
+                // Another voter counts only if it has answered the probe, and stores everything
+                // that was committed when the probe began.
                 let raft_id = change.member.raft_id;
                 let voters = voters.into_iter().map(|(mut voter, matched)| {
                     if voter.raft_id != leader && voter.raft_id != raft_id {
@@ -174,6 +176,7 @@ impl ConfChanges {
                     voter
                 });
 
+                // Too few voters are ready. Keep waiting for them until the deadline.
                 if let Err(shortage) = check_removal(voters, raft_id) {
                     if now >= *deadline {
                         tracing::warn!(

@@ -118,6 +118,8 @@ impl Fence {
 
     /// Records the outcome of a round. The caller must store [`Fence::record`] if it has changed.
     pub(crate) fn observe(&mut self, has_leader: bool, peers: &[PeerReport]) {
+        // Look for a peer that has been recovered without this member, preferably one with a
+        // leader.
         let record = &mut self.record;
         let successors = peers.iter().filter(|peer| {
             may_succeed(peer, &self.epoch) && !record.served_beside.contains(&peer.epoch.id)

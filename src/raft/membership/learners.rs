@@ -138,11 +138,14 @@ impl Learners {
                 target_set_at: now,
             });
 
+            // Move a target that was not reached in time, so that reaching it means being close to
+            // the leader.
             if now - learner.target_set_at >= self.lag_max {
                 learner.target = committed;
                 learner.target_set_at = now;
             }
 
+            // A learner applies no entries while it installs a snapshot, so allow it more time.
             let mut timeout = self.stall_timeout;
             if learner.progress.installing && is_connected(raft_id) {
                 timeout *= INSTALL_TIMEOUT_FACTOR;

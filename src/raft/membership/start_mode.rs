@@ -336,6 +336,8 @@ fn find_successor(epoch: u64, peers: &[PeerReport]) -> Option<&PeerReport> {
     successors.min_by_key(|peer| peer.leader.is_none())
 }
 
+/// Decides whether a forced recovery may proceed, must wait, or is refused. A rival is another
+/// manager that is attempting one at the same time.
 fn force(
     log: &LocalLog,
     request: RecoveryRequest,
@@ -361,6 +363,7 @@ fn force(
         return Err(StartError::Rival(rival.addr.clone()));
     }
 
+    // Count whether the other members could elect a leader without this one.
     let mut own_epoch = peers.iter().filter(|peer| peer.epoch.id == log.epoch);
     let running_members = own_epoch.clone().count();
     let has_majority = running_members >= quorum(log.other_members + 1);

@@ -178,6 +178,8 @@ impl Compactor {
         repair.verification = None;
         self.next_repair = now + REPAIR_BACKOFF;
 
+        // Drop the applied entries, and with them the corrupt ones. A failed verification is
+        // retried after the backoff, and logged only when its error changes.
         match result {
             Ok(applied) => {
                 self.last_repair = self.repair.take().map(|repair| repair.reason);

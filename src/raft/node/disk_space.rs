@@ -89,6 +89,8 @@ impl DiskSpace {
         }
     }
 
+    /// Restricts or resumes writes according to the free space. Returns whether the reported
+    /// shortage has changed.
     fn observe_free_bytes(&mut self, free: u64) -> bool {
         // A start on a full disk has used up the ballast, and the disk may well fill again.
         let has_room = free >= ballast::ROOM_BYTES;

@@ -169,6 +169,7 @@ impl ElectionTimer {
             }
         }
 
+        // A known leader cancels any planned campaign, and resets the backoff.
         let previous_term = std::mem::replace(&mut self.term, raft.term);
         if raft.leader_id != raft::INVALID_ID {
             self.last_leader = raft.leader_id;
@@ -184,6 +185,7 @@ impl ElectionTimer {
             self.elections = DOUBLINGS_MAX.min(self.elections + 1);
         }
 
+        // Plan a campaign if none is planned. Once it is due, plan the retry in case it fails.
         let first_campaign = now + self.first_delay(raft.id, members);
         if now < *self.campaign_at.get_or_insert(first_campaign) {
             return false;

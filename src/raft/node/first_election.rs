@@ -56,6 +56,7 @@ impl FirstElection {
             _ => return true,
         };
 
+        // Allow the vote at once, unless a third voter may have a later log than the candidate.
         let may_have_later_log = |voter| {
             // Ignore an unreachable voter, unless the first attempt to reach it is still pending.
             if outbox.is_reachable(voter) == Some(false) {
@@ -71,6 +72,7 @@ impl FirstElection {
             return true;
         }
 
+        // Give that voter a chance to win, but only for a while, since it may be unable to lead.
         let timeout = self.election_timeout * ELECTION_TIMEOUTS_MAX;
         now >= *self.deadline.get_or_insert(now + timeout)
     }

@@ -345,6 +345,7 @@ impl<L: LogStore> Node<L> {
             self.campaign_if_allowed(now)?;
         }
 
+        // Run the periodic work. A sole leader with nothing left to apply counts as idle.
         self.poll_transfer(now);
         if polled {
             self.on_poll(now)?;
@@ -384,6 +385,7 @@ impl<L: LogStore> Node<L> {
             return;
         }
 
+        // The leader records for how long each voter has stored nothing new.
         let raft = &self.raw.raft;
         let last_index = raft.raft_log.last_index();
         self.replication.retain_followers(&self.members, leader);
@@ -395,6 +397,8 @@ impl<L: LogStore> Node<L> {
             }
         }
 
+        // Heartbeats may pass a link that drops large messages, so raft alone would keep this
+        // leader.
         if self.resignation.begin_if_due(
             raft,
             &self.members,
@@ -687,6 +691,7 @@ impl<L: LogStore> Node<L> {
             }
         }
 
+        // All reads of this batch share one round of heartbeats.
         if let Some(context) = self.reads.begin_round(readers, self.is_leader()) {
             self.raw.read_index(context);
         }
@@ -777,6 +782,8 @@ impl<L: LogStore> Node<L> {
                 break;
             }
 
+            // Move to the next stage. A snapshot passes through all four, and any other `Ready`
+            // only needs `Append`.
             pending.stage = match &pending.stage {
                 Stage::SaveVote => {
                     tracing::info!(index, term, "installing snapshot");
@@ -807,6 +814,7 @@ impl<L: LogStore> Node<L> {
             };
         }
 
+        // The disk is full, or the snapshot is still being installed. Resume at this stage later.
         pending.retry_at = now + DISK_FULL_RETRY_INTERVAL;
         self.pending = Some(pending);
         Ok(())
@@ -1108,6 +1116,8 @@ impl<L: LogStore> Node<L> {
         }
     }
 
+    /// Carries out a step in gaining or losing leadership. On a loss, waiting proposals fail with
+    /// `error`.
     fn apply_effect(&mut self, effect: Effect, error: ProposeError) -> Result<(), Fatal> {
         match effect {
             Effect::Begin { term } => {
@@ -1129,6 +1139,7 @@ impl<L: LogStore> Node<L> {
                     leader: self.leader(),
                 });
 
+                // Fail the requests that only a leader can complete.
                 self.shared.forced_demotions.lock().clear();
                 self.reads.fail(&ProposeError::LostLeadership);
                 self.conf_changes.abort(RaftError::LostLeadership.into());
@@ -1330,6 +1341,8 @@ impl<L: LogStore> Node<L> {
     fn member_view(&self, member: &RaftMember) -> MemberView {
         let raft_id = member.raft_id;
         let learner = self.members.is_learner(raft_id);
+
+        // Only the leader knows how far the other members' logs reach.
         let mut matched = None;
         if self.is_leader()
             && let Some(progress) = self.raw.raft.prs().get(raft_id)

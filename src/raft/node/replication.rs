@@ -107,6 +107,8 @@ impl Replication {
         elapsed: Duration,
     ) {
         let follower = self.followers.entry(raft_id).or_default();
+
+        // A voter that has advanced, or has the whole log, is healthy. Restart its timers.
         if progress.matched > follower.matched || progress.matched >= last_index {
             *follower = Follower {
                 matched: progress.matched,
@@ -116,6 +118,8 @@ impl Replication {
             return;
         }
 
+        // Otherwise it lags. It counts as stalled only for the time in which it was reachable, and
+        // not while a snapshot is reaching it.
         follower.is_transfer_running = progress.state == ProgressState::Snapshot;
         follower.waited += elapsed;
         if is_reachable {

@@ -83,6 +83,8 @@ impl Resignation {
             return false;
         }
 
+        // Resign, and stay out of the next elections so that another voter can win. Remember the
+        // links that failed, to probe them.
         self.committed = raft.raft_log.committed;
         self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         self.paused_until = now + election_timeout * PAUSE_TIMEOUTS;

@@ -63,6 +63,7 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
     let handle = node.handle();
     before_run(&handle);
 
+    // Start the apply thread. Its failure runs an extra hook before the common one.
     let on_fatal: OnFatal = {
         let on_apply_failure = config.on_apply_failure.clone();
         let on_fatal = config.on_fatal.clone();
@@ -79,6 +80,7 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
         )
     })?;
 
+    // The raft thread waits for the apply thread, and reports the exit of both.
     let shared = handle.shared.clone();
     let on_fatal = config.on_fatal;
     spawn_thread("raft", move || {

@@ -125,6 +125,9 @@ pub(crate) fn plan_join(
     let rolled_back = views
         .iter()
         .any(|view| view.raft_id == raft_id && view.max_acked_index > last_index);
+
+    // An intact member at most changes its address. A newcomer with an empty log keeps the ID that
+    // it has proposed.
     let raft_id = match members.member(raft_id) {
         Some(member) if member.node_id == joiner.node_id && !rolled_back => {
             let update = (member.addr != joiner.addr).then_some((ChangeKind::Update, joiner));
@@ -314,6 +317,7 @@ impl MembershipService {
             )));
         }
 
+        // A member that joins from a new address may be a copy, whose original still runs.
         for old in existing.iter().filter(|old| old.addr != addr) {
             self.check_not_duplicate(old, &capabilities).await?;
         }
@@ -346,6 +350,8 @@ impl MembershipService {
                  {remedy}"
             )));
         }
+
+        // Docker Engines do not support learners, so the two must never be in the group together.
         if self.member.configuration().learners().next().is_some() {
             return Err(Status::unavailable(
                 "cannot add a Docker Engine while another manager is catching up; try again",
@@ -474,6 +480,8 @@ impl RaftMembership for MembershipService {
         // Read before the probe: a later acknowledgement could exceed the probed last index, as if
         // the joiner had lost entries.
         let views = self.member.status().members;
+
+        // An Engine reports no capabilities, and is admitted by separate rules.
         let Some(capabilities) = self.probe_joiner(&caller.node_id, &addr).await? else {
             let raft_id = self.admit_engine(&caller.node_id, addr).await?;
             fail::fail_point!("join::engine_admitted");
@@ -494,6 +502,8 @@ impl RaftMembership for MembershipService {
             new_raft_id(),
         );
 
+        // Check that a new member is safe to add. With Engines in the group it votes at once, which
+        // may enlarge the quorum before it has caught up.
         let has_engine = may_have_engine(&views, self.allow_engine_managers);
         if changes
             .iter()
@@ -506,6 +516,7 @@ impl RaftMembership for MembershipService {
             }
         }
 
+        // Raft allows only one configuration change at a time, so wait for each.
         for (mut kind, member) in changes {
             if kind == ChangeKind::AddLearner && has_engine {
                 tracing::warn!("group has Docker Engine managers; adding a voter directly");

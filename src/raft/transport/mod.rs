@@ -226,6 +226,7 @@ impl Outbox for Transport {
         }
     }
 
+    /// Connects to new and moved members, and disconnects from removed ones.
     fn set_members(&mut self, members: &Members) {
         self.shared.directory.prune(members);
         let previous = std::mem::take(&mut self.configured_addrs);
@@ -245,6 +246,7 @@ impl Outbox for Transport {
             return;
         }
 
+        // Drop the peers that have left, or all of them if this member has.
         let removed_ids: Vec<u64> = self
             .peers
             .keys()

@@ -297,6 +297,8 @@ impl PeerTask {
         match result {
             Err(status) if is_removal(&status) => Disconnect::Removed,
             result => {
+                // A call can fail just before its connection is reported closed, so wait briefly to
+                // tell the two cases apart.
                 let closed =
                     tokio::time::timeout(CLOSE_NOTICE_TIMEOUT, connection.closed.cancelled());
                 match closed.await {

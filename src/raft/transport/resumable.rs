@@ -55,6 +55,8 @@ pub(super) async fn send(
         ));
     }
 
+    // Every chunk repeats the raft message and a random transfer ID, by which the receiver
+    // recognizes the transfer after a reconnect.
     message.snapshot = Some(raftpb::Snapshot {
         data: None,
         metadata: Some(metadata),
@@ -89,6 +91,8 @@ pub(super) async fn send(
     };
     let (tail, ()) = tokio::try_join!(read_all, send_all)?;
 
+    // The last chunk goes out only after the whole store was read without error, since it makes the
+    // receiver accept the snapshot.
     chunk.data = tail;
     chunk.last = true;
     sender.deliver(&chunk).await?;
@@ -123,6 +127,7 @@ impl Sender<'_> {
         let deadline = Instant::now() + RESUME_TIMEOUT;
         let mut interrupted = false;
         loop {
+            // Before each attempt, check that the snapshot is still wanted.
             let member = self.shared.member.get().filter(|member| {
                 member.is_running()
                     && member.status().term == self.term
@@ -131,6 +136,8 @@ impl Sender<'_> {
             let member =
                 member.ok_or_else(|| Status::aborted("the term ended or the peer was removed"))?;
 
+            // Report each delivered chunk, so that a long transfer is not mistaken for a stalled
+            // peer.
             let result = timeout(CALL_TIMEOUT, self.call(chunk.clone())).await;
             let raft_id = format!("{:x}", self.peer);
             let offset = chunk.offset;

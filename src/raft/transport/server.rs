@@ -131,6 +131,8 @@ impl RaftRpc {
         })?;
         *guard = None; // Discards any partly received snapshot.
 
+        // The lock travels with the spool, so that it stays held during a blocking write even if
+        // this call is cancelled.
         let header = without_data(&first);
         let metadata = header.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
@@ -173,6 +175,8 @@ impl RaftRpc {
             return Ok(());
         };
 
+        // A removed sender is told so, which makes it stop. Other unwanted messages are dropped
+        // silently, as raft tolerates loss.
         let members = self.member.configuration();
         let from = message.from();
         if members.is_removed(from) {

@@ -128,6 +128,7 @@ async fn deliver_chunked(
             .map_err(|_| Status::deadline_exceeded("snapshot was not acknowledged"))?,
     };
 
+    // A response means success only if the whole snapshot was sent.
     match wrote_all {
         Ok(true) => response.map(|_| bytes),
         Ok(false) => response.and(Err(Status::cancelled("snapshot stream stalled"))),
