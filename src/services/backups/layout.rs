@@ -22,6 +22,7 @@ pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
     // If another version formats a value differently, that costs one backup.
     let mut add = |value: &dyn Debug| hash.update(format!("{value:?}").as_bytes());
 
+    // Hash where things are: the managers, the nodes, and the nodes of each volume.
     for member in store.membership().members {
         add(&(member.raft_id, member.addr));
     }
@@ -42,6 +43,7 @@ pub(super) fn digest(store: &Store) -> Result<String, StoreError> {
         default_cluster(view)
     })?;
 
+    // Add the keys and tokens, whose rotation also makes a backup outdated.
     let cluster = cluster.unwrap_or_default();
     add(&cluster.encryption_key_lamport_clock);
     let root = cluster.root_ca();

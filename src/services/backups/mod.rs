@@ -305,6 +305,8 @@ impl Backups {
         let result = throttle::spawn_low_priority("backup", move || {
             let stop = backups.stop.clone();
             let mut throttle = IoThrottle::new(backups.parts.store.clone());
+
+            // Each progress report is also the point at which the backup is throttled or cancelled.
             let mut observe = |progress| {
                 throttle.pause();
                 observe(progress);
@@ -408,6 +410,7 @@ impl Backups {
             Err(error) => Err(error),
         };
 
+        // After a failure the backup stays marked as unmirrored, so the next call tries again.
         let error = match result {
             Ok(()) => {
                 let mut state = self.state.lock();
@@ -444,6 +447,7 @@ impl Backups {
         };
         drop(blocking(tidy).await);
 
+        // Load what the status reports about the backup directory, even if there is no schedule.
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
@@ -490,6 +494,8 @@ impl Backups {
                 }
             };
 
+            // A change of the layout or a deploy brings the backup forward, except while backing
+            // off after a failure.
             tokio::select! {
                 biased;
                 () = due => {}
@@ -608,6 +614,7 @@ impl Backups {
                 tracing::warn!(%error, "cannot find the changes since the last backup");
             }
 
+            // Follow new history records and finished rollouts. If events are lost, scan again.
             while let Ok(batch) = events.recv().await {
                 let changes = batch.changes.iter();
                 let mut services = changes
@@ -775,6 +782,8 @@ impl Backups {
         let passphrase = self.passphrase(passphrase)?;
         let passphrase = passphrase.as_ref();
         let written = self.write_once(directory, passphrase, observe);
+
+        // Only in the configured directory may old backups be removed to make room.
         if self.options().directory.as_deref() != Some(directory) {
             return Ok(written?);
         }
@@ -857,6 +866,8 @@ impl Backups {
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupError> {
         let parts = &self.parts;
+
+        // Clear away what an interrupted backup has left, before checking for space.
         files::remove_directory(staging).map_err(BackupError::io("remove", staging))?;
         backup::prepare_directory(directory)?;
         backup::remove_partials(directory, &parts.node_id)?;

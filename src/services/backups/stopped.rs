@@ -84,6 +84,8 @@ fn stage_and_write(
     let source = stores.db.as_ref().map_err(unusable)?.path();
     copy_files(source, &copy).map_err(BackupError::io("copy", source))?;
 
+    // The stored commit index may lag, so replay the whole log. Entries beyond that index are
+    // reported as uncertain.
     let mut replayed_entries = 0;
     let mut uncertain_entries = 0;
     if let (Ok(log), Ok(applied)) = (&stores.log, &stores.status)

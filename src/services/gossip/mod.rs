@@ -81,6 +81,7 @@ impl Rendezvous {
     /// Keeps `engines` up to date with the store's nodes until the store closes.
     async fn track_engines(&self, engines: watch::Sender<Engines>) {
         loop {
+            // Load all nodes, and subscribe to the changes from that same state on.
             let mut initial_engines = Engines::new();
             let (loaded, mut events) =
                 self.store
@@ -97,6 +98,8 @@ impl Rendezvous {
             }
             engines.send_replace(initial_engines);
 
+            // Apply the changes, and wake the receivers only if an Engine's entry differs. Reload
+            // if events are lost.
             loop {
                 let batch = match events.recv().await {
                     Ok(batch) => batch,

@@ -164,6 +164,7 @@ impl Swim {
 
     /// Returns the state for a push/pull exchange.
     pub(crate) fn state(&self) -> PushPull {
+        // Send random samples, which bounds the message. Repeated exchanges cover the rest.
         let members = self
             .members
             .values()
@@ -264,6 +265,7 @@ impl Swim {
 
     /// Advances probes and timeouts and gossips pending broadcasts.
     pub(crate) fn tick(&mut self, now: Instant) {
+        // Expire the pings that were sent on behalf of other members.
         for (_, relay) in self.relays.extract_if(|_, relay| relay.deadline <= now) {
             if relay.wants_nack {
                 let nack = Message::Nack(Ack {
@@ -396,6 +398,7 @@ impl Swim {
     }
 
     fn on_alive(&mut self, alive: Alive, now: Instant) {
+        // Only this member may speak for itself, so outbid any newer claim about it.
         if alive.node == self.local.node {
             if alive.incarnation > self.local.incarnation {
                 self.refute(alive.incarnation);
@@ -403,12 +406,14 @@ impl Swim {
             return;
         }
 
+        // Accept a newer incarnation of a known member, or a new member if there is room.
         let event_time = match self.members.get(&alive.node) {
             Some(existing) if existing.alive.incarnation < alive.incarnation => existing.event_time,
             None if self.members.len() < MEMBERS_MAX => 0,
             _ => return,
         };
 
+        // The message is stored and passed on, so its size must be bounded.
         let message = Message::Alive(alive.clone());
         if let Some(addr) = wire::socket_addr(&alive.addr, alive.port)
             && alive.node.len() <= NAME_BYTES_MAX
@@ -480,6 +485,8 @@ impl Swim {
         let lamport_time = event.lamport_time;
         self.lamport_time = self.lamport_time.max(lamport_time);
 
+        // An event without a network concerns the cluster. Either kind is new only if its Lamport
+        // time is later than the recorded one.
         let key = (event.node_name.clone(), event.network_id.clone());
         if event.network_id.is_empty() {
             if lamport_time <= member.event_time {

@@ -103,6 +103,7 @@ impl<'a> Transport<'a> {
                 }
             }
 
+            // The protocol only queues packets. Send them here, without holding its lock.
             let packets = self.swim.lock().take_packets();
             for (to, message) in packets {
                 if let Ok(packet) = keys.seal(&[], message)
