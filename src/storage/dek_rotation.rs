@@ -146,6 +146,7 @@ pub fn rotate(
     progress.key = Some(key);
     enter_phase(&mut progress, Phase::Pending, observe)?;
 
+    // Switch new writes to the new key, in the database and then in the log.
     require_space(store, 0)?;
     {
         // Stop the apply thread, so that no write sealed with the old key lands after the switch.
@@ -155,6 +156,8 @@ pub fn rotate(
     progress.entries = reseal_log(store, log, &ring, observe, &progress)?;
     enter_phase(&mut progress, Phase::Switched, observe)?;
 
+    // Reseal the existing rows in steps. Sleeping at least as long as each step took leaves half of
+    // the time to other writes.
     progress.rows_total = Table::ALL.into_iter().map(|table| store.len(table)).sum();
     enter_phase(&mut progress, Phase::Rows, observe)?;
     let mut scan = RowScan::new(&ring, key);
@@ -166,6 +169,7 @@ pub fn rotate(
         std::thread::sleep(started_at.elapsed().max(STEP_DELAY_MIN));
     }
 
+    // Compact the database, since its files still hold the rows that were sealed with the old key.
     enter_phase(&mut progress, Phase::Merging, observe)?;
     store.refresh_view();
     // Compaction keeps the old files until the new ones are complete.
@@ -173,6 +177,7 @@ pub fn rotate(
     require_space(store, sst_files.iter().map(|file| file.bytes).sum())?;
     store.db().flush_and_compact()?;
 
+    // Only now can the old key be dropped.
     enter_phase(&mut progress, Phase::Finishing, observe)?;
     keys.finish()?;
     fail::fail_point!("rotation::done");
@@ -339,6 +344,8 @@ fn reseal_range(
         rows.seek(&next);
     }
 
+    // Rows that already have the new key are skipped. A corrupt row is recorded, and does not stop
+    // the rotation.
     while let Some((key, sealed)) = rows.next_row()? {
         let context: [&[u8]; 2] = [range.family.name().as_bytes(), key];
         match db.sealer().reseal(&context, range.header_bytes, sealed) {

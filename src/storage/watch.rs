@@ -293,6 +293,7 @@ impl Registry {
             return;
         }
 
+        // Group the changes, so that each subscriber gets the entry as one batch.
         let mut by_subscriber: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in changes {
             for subscriber_id in subscribers.by_interest.matching(change) {
@@ -304,6 +305,8 @@ impl Registry {
             }
         }
 
+        // Queue the batches. A subscriber that has fallen too far behind is dropped, since the
+        // applier must never wait for one.
         for (subscriber_id, changes) in by_subscriber {
             let Some(queue) = subscribers.queues.get(&subscriber_id).cloned() else {
                 continue;

@@ -124,6 +124,8 @@ impl DamagedBackup {
         });
         let mut output = create(target, FILE_MODE)?;
 
+        // Copy chunk by chunk. A chunk that fails authentication is decrypted anyway, since most of
+        // its bytes may be intact.
         let stored_chunk_bytes = match self.cipher {
             Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
             None => CHUNK_BYTES,
@@ -151,6 +153,7 @@ impl DamagedBackup {
                 }
             }
 
+            // Ignore anything beyond the length that the manifest records.
             chunk.truncate(remaining);
             remaining -= chunk.len();
             hash.update(&chunk);

@@ -82,6 +82,8 @@ impl Writer<'_> {
             bytes += chunk.len() as u64;
             meter.advance(chunk.len())?;
 
+            // Seal the chunk with its position, so that chunks cannot be reordered or cut off
+            // unnoticed. File 0 is the manifest.
             if let Some(cipher) = self.cipher {
                 let position = ChunkPosition {
                     file: self.files.len() as u32 + 1,

@@ -281,6 +281,8 @@ impl ManifestFile {
         passphrase: Option<&Passphrase>,
     ) -> Result<(BackupHeader, Manifest, Option<Cipher>), BackupError> {
         let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
+
+        // A backup has either a plain manifest, or a sealed one with its key parameters.
         let (manifest, cipher) = match (self.sealing, self.manifest, self.sealed) {
             (None, Some(manifest), None) => (manifest, None),
             (Some(sealing), None, Some(sealed)) => {
@@ -289,6 +291,7 @@ impl ManifestFile {
                 })?;
                 let cipher = Cipher::open(backup, &sealing, passphrase)?;
 
+                // The header is plain text, but is authenticated together with the manifest.
                 let aad = associated_data(&self.header, &sealing)?;
                 let mut bytes = BASE64
                     .decode(sealed.as_bytes())
@@ -303,6 +306,7 @@ impl ManifestFile {
             _ => return Err(corrupt("manifest is missing")),
         };
 
+        // A restore creates these paths, so they must not lead outside its directory.
         check_paths(&manifest).map_err(|reason| corrupt(&reason))?;
         Ok((self.header, manifest, cipher))
     }

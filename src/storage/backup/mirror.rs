@@ -70,6 +70,8 @@ pub(crate) fn update(
         state_dir::create_dir(&directory)?;
         remove_partial().map_err(BackupError::io("write to", &directory))?;
 
+        // Copy under a temporary name, so that a crash cannot leave a partial mirror that looks
+        // complete.
         let mut meter = ProgressMeter::new(observe, Step::Writing, bytes);
         if let Err(error) = copy_directory(backup, &partial, &mut meter) {
             let _ = remove_partial();
@@ -80,6 +82,7 @@ pub(crate) fn update(
         state_dir::sync_dir(&directory)?;
     }
 
+    // The new mirror is durable, so the older ones can go.
     for other in list(&directory)? {
         if other.path != target {
             files::remove_directory(&other.path).map_err(BackupError::io("remove", &other.path))?;

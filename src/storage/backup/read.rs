@@ -104,6 +104,7 @@ impl Backup {
                 })?;
             }
 
+            // Stop at the recorded length, so that an oversized file cannot flood the sink.
             hash.update(&chunk);
             bytes += chunk.len() as u64;
             if bytes > entry.bytes {

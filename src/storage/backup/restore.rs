@@ -153,6 +153,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
         )));
     }
 
+    // Create an empty log with the identity and epoch of the member that made the backup.
     for path in [dir.raft_log(), dir.raft_incoming()] {
         state_dir::create_dir(&path)?;
     }

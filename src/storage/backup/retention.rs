@@ -116,6 +116,8 @@ pub(crate) fn prune_for_space(
     in_use: &[PathBuf],
     observe: Observer<'_>,
 ) -> Result<Vec<PathBuf>, BackupError> {
+    // Work back from the newest backup until enough have passed verification. Only older ones
+    // remain candidates.
     let mut candidates = list_scheduled(directory, node_id)?;
     let mut intact = 0;
     while intact < INTACT_BACKUPS_MIN
@@ -129,6 +131,8 @@ pub(crate) fn prune_for_space(
     }
     candidates.retain(|backup| !in_use.contains(&backup.path));
 
+    // Select the oldest until they free enough. Files that are shared through hard links free
+    // nothing.
     let mut to_remove = Vec::new();
     let mut freed = 0;
     for backup in candidates {

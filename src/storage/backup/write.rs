@@ -179,6 +179,8 @@ fn write_contents(
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
     let partial = &plan.directory.join(name.partial().to_string());
+
+    // Verify the checkpoint before copying it, so that a damaged database does not become a backup.
     let (applied, mut manifest) = verify_checkpoint(source, database, ring, observe)?;
     let db_files = prepare_checkpoint(database, ring, applied)?;
 
@@ -238,6 +240,7 @@ fn write_files(
     db_files: &[PathBuf],
     observe: Observer<'_>,
 ) -> Result<Vec<FileEntry>, BackupError> {
+    // Check that everything fits before writing anything.
     let mut total: u64 = small_files.iter().map(|file| file.bytes.len() as u64).sum();
     for file in db_files {
         total += fs::metadata(file)
@@ -252,6 +255,7 @@ fn write_files(
         state_dir::create_dir(&partial.join(directory))?;
     }
 
+    // Lay the files out like a state directory, with this database as its first and active one.
     let mut meter = ProgressMeter::new(observe, Step::Writing, total);
     let mut writer = Writer {
         root: partial,
@@ -277,6 +281,7 @@ fn write_files(
     let content = Content::Bytes(active.as_bytes());
     writer.add("raft/db/ACTIVE", FILE_MODE, content, &mut meter)?;
 
+    // Syncing a file does not make its name durable, so sync the directories too, children first.
     for directory in directories.iter().rev() {
         state_dir::sync_dir(&partial.join(directory))?;
     }
@@ -404,6 +409,7 @@ fn verify_checkpoint(
         meter.advance(table.bytes as usize)?;
     }
 
+    // Describe the checkpoint itself, since the live store may have moved on.
     let applied = db.applied()?;
     let summary = summary::Summary::load(&db.view())?;
     let objects = Table::ALL.map(|table| (table.name().to_owned(), summary.count(table)));

@@ -329,6 +329,7 @@ impl Sealer {
             });
         }
 
+        // Compress first, because ciphertext does not compress.
         let active = self.active_key()?;
         let compressed = compress(body);
         let (format, stored) = match &compressed {
@@ -345,6 +346,7 @@ impl Sealer {
         sealed.extend_from_slice(header);
         let aad = associated_data(context, &sealed);
 
+        // Append the nonce and the body, encrypt the body in place, and end with the tag.
         sealed.extend_from_slice(&nonce);
         let body_start = sealed.len();
         sealed.extend_from_slice(stored);
@@ -441,6 +443,7 @@ impl Sealer {
             return Ok(keys.clone());
         }
 
+        // The key is neither active nor cached, so derive it from each data key with that ID.
         let ring = self.ring.load();
         let mut keys = Vec::new();
         for dek in ring.all() {
@@ -455,6 +458,7 @@ impl Sealer {
             });
         }
 
+        // Cache the result. A full cache is simply cleared, since any key can be derived again.
         let keys: Arc<[LessSafeKey]> = Arc::from(keys);
         let mut derived = self.derived.write();
         if derived.len() >= DERIVED_KEYS_MAX {

@@ -346,6 +346,8 @@ impl Db {
         Db::open_in(OpenMode::ReadOnly, path, options, settings)
     }
 
+    /// Opens or creates a database. `settings` runs once RocksDB is open, to read or initialize its
+    /// settings.
     fn open_in(
         mode: OpenMode,
         path: &Path,

@@ -48,6 +48,8 @@ pub(crate) fn repair_copy(
     let copy_error = |error| StateDirError::io("copy the database to", copy, error);
     create_dir(copy)?;
 
+    // Link the intact tables. The readable part of a corrupt table is rewritten as a WAL, from
+    // which RocksDB's repair builds a new table.
     let mut damaged = Vec::new();
     let files = children(source).map_err(|error| StateDirError::read(source, error))?;
     for file in &files {
@@ -102,6 +104,7 @@ fn add_family_tables(copy: &Path, first_number: u64) -> Result<(), DbError> {
     const UNUSED_KEY: [u8; 1] = [0xff];
     let path = copy.join("families");
 
+    // Have a scratch database write the files: flushing one deletion yields a table without values.
     let write = || -> Result<(), rocksdb::Error> {
         let mut options = database_options(&DbOptions::default());
         options.create_if_missing(true);
@@ -119,6 +122,7 @@ fn add_family_tables(copy: &Path, first_number: u64) -> Result<(), DbError> {
     };
     write().map_err(|error| rocksdb_error("create", &path, error))?;
 
+    // Move those tables into the copy, and discard the rest of the scratch database.
     let move_tables = || -> io::Result<()> {
         let tables = children(&path)?
             .into_iter()

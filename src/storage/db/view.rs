@@ -129,6 +129,7 @@ impl View {
                 Err(error) => error,
             };
 
+            // Report the error, and resume at the next position from which a row can be read.
             visit(Err(error))?;
             let Some(next) = first_after(position, |at| cursor_at(at).next_row().is_ok()) else {
                 return Ok(());

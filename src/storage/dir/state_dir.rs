@@ -402,6 +402,8 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
         return create_dir(path);
     };
 
+    // Refuse what is not a usable state directory: a backup, an unfinished restore or import, or a
+    // directory with someone else's files.
     if !metadata.is_dir() {
         return Err(StateDirError::unsuitable(path, "is not a directory".into()));
     }
@@ -417,6 +419,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
         reject_unrelated_contents(path)?;
     }
 
+    // The directory holds private keys, so only this user may have access.
     if metadata.uid() != rustix::process::geteuid().as_raw() {
         return Err(StateDirError::OtherOwner {
             path: path.display().to_string(),

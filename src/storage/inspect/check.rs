@@ -168,6 +168,8 @@ fn compute_expected(
     Ok(data)
 }
 
+/// Fills `data` with the counts and index entries as they are stored, for comparison with those
+/// that are derived from the objects.
 fn read_stored(
     view: &View,
     mut data: DerivedData,
@@ -179,6 +181,9 @@ fn read_stored(
         let mut entries = view.rows_with_prefix(family, &[]);
         while let Some((key, value)) = entries.next_row()? {
             report.index_entries += u64::from(!auxiliary::is_record(key));
+
+            // Resource names and the per-service task records are compared by content, so they are
+            // kept apart from the ordinary entries.
             if index_id(family, key) == RESOURCE_NAMES {
                 let owner = String::from_utf8_lossy(value).into_owned();
                 let owners = data.resource_names.entry(key.to_vec()).or_default();

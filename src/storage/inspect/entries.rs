@@ -104,6 +104,7 @@ pub(crate) fn lines(
     entries.map(move |(index, entry)| entry_line(index, entry, commit, applied))
 }
 
+/// Describes a log entry as far as it can be decoded. An error becomes part of the description.
 fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: u64) -> EntryLine {
     let mut line = EntryLine {
         index,

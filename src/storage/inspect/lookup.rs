@@ -99,6 +99,7 @@ pub(crate) fn each_in_index(
         return Ok(());
     }
 
+    // Scan the index. Values are hashed on disk, so the wanted value must be hashed too.
     let prefix = match value {
         Some(_) => keys::disk_prefix(&unhashed, view.db().hasher()),
         None => unhashed,

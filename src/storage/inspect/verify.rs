@@ -169,6 +169,7 @@ pub(super) fn verify(
             .map_err(|error| StateDirError::read(path, error))?;
     }
 
+    // With the files checked, read the rows in them.
     report.add_part(Part::Database, u64::from(stores.db.is_ok()), 0);
     match &stores.db {
         Ok(db) => verify_rows(db, &mut report, on_progress),
@@ -204,6 +205,7 @@ fn verify_log(
     let total_bytes = total_file_bytes(&dir, "");
     let mut progress = |part, bytes| on_progress(part, bytes, total_bytes);
 
+    // Check the files' checksums first, which works even if the log cannot be opened.
     let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
         .map_err(|error| StateDirError::read(&dir, error))?;
     report.add_part(Part::LogFiles, findings.batches, findings.bytes);
@@ -218,6 +220,7 @@ fn verify_log(
 
     verify_watermark(&state_dir.raft_watermark(), report);
 
+    // Then read each entry, which also decrypts and authenticates it.
     let mut entry_count = 0;
     let mut bytes = 0;
     match &stores.log {
@@ -359,6 +362,7 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         let part_files = files.iter().filter(|file| families.contains(&file.family));
         let total_bytes: u64 = part_files.map(|file| file.bytes).sum();
 
+        // Keep going past unreadable rows, so that the report shows the extent of the damage.
         let mut read = 0_u64;
         let mut verified = 0;
         let mut bytes = 0;

@@ -208,6 +208,8 @@ impl<F: FileSystem> RaftLog<F> {
             })?;
         }
 
+        // An empty log ends at its compaction point. Any other must continue from there without a
+        // gap.
         let (Some(lowest), Some(highest)) = (
             self.engine.first_index(GROUP),
             self.engine.last_index(GROUP),
@@ -512,6 +514,8 @@ impl RaftLog {
             });
         }
 
+        // Create the watermark first, because a claimed log without one is refused at the next
+        // start.
         self.watermark = Some(WatermarkFile::create(
             &self.watermark_path,
             Watermark::default(),
@@ -519,6 +523,7 @@ impl RaftLog {
         self.truncated = at;
         self.last = at;
 
+        // With a single batch, a crash leaves the log either unclaimed or complete.
         let mut batch = LogBatch::default();
         self.put(&mut batch, key::SALT, self.salt.clone())?;
         let format = metadata::Format {

@@ -146,10 +146,12 @@ impl Scan {
     }
 }
 
+/// Finds the first unusable batch of a file, and records it as corruption or as a torn write.
 fn scan_file(file: &LogFile, applied: u64, result: &mut Scan) -> io::Result<()> {
     let queue = file.queue;
     let content = fs::read(&file.path)?;
 
+    // Read until the end or the first parse error, and remember the last batch before that.
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
     let mut last_entries_corrupt = false;
@@ -537,6 +539,8 @@ fn entry_runs(mut items: &[u8]) -> Option<Vec<RangeInclusive<u64>>> {
         items.split_off(..length).map(drop)
     };
 
+    // The list is a count followed by items, each with a raft group, a type and a body. Items have
+    // no length prefix, so even those of no interest must be parsed.
     let mut runs = Vec::new();
     for _ in 0..varint(&mut items)? {
         let _raft_group = varint(&mut items)?;
@@ -609,6 +613,7 @@ pub(crate) fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Resul
     Ok(result)
 }
 
+/// Checks all batches of a file, and continues past any damage.
 fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
     let mut batches = Batches::new(content, file.number);
     // The latest error. It is corruption if anything readable follows.
@@ -632,6 +637,7 @@ fn verify_file(file: &LogFile, content: &[u8], result: &mut VerifyReport) {
             }
             Err(_) if is_unwritten(content, offset) => break,
             Err(reason) => {
+                // Skip to the next readable batch. If there is none, this error is judged below.
                 let Some(next) = batches.next_readable(offset + 1) else {
                     if let Some(earlier) = last_error.replace(error(reason)) {
                         result.add_corruption(earlier);

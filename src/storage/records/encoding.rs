@@ -127,6 +127,8 @@ pub(in crate::storage) fn row<R: Record>(
         _ => {}
     }
 
+    // Wrap the record in a `Resource`. Its unique value goes into the name, so that the store's
+    // check of names enforces the uniqueness.
     let entry = |(key, val): (&str, &str)| IndexEntry {
         key: key.to_owned(),
         val: val.to_owned(),

@@ -54,6 +54,8 @@ pub(crate) fn open(
         }
     };
 
+    // Repair a copy. It counts as complete only if nothing suggests that a file or a write is
+    // missing.
     let damaged = repair_copy(&path, scratch, family_of_row)?;
     faults.extend(manifest.iter().chain(&damaged).map(|file| describe(file)));
     let db = Db::open_repaired(scratch, ring)?;

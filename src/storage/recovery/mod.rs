@@ -150,6 +150,7 @@ impl RaftStores {
             None => Arc::new(create_db(dir, ring, options)?),
         };
 
+        // Check that the log and the database belong together, and agree on what has been applied.
         check_owner(dir, &db, &log, &watermark, options)?;
         let applied = match log.identity() {
             Some(_) => reconcile(dir, &db, &mut log, watermark)?,
@@ -315,6 +316,7 @@ fn read_watermark(dir: &StateDir) -> Result<Watermark, String> {
     WatermarkFile::read(&dir.raft_watermark()).map_err(|error| error.to_string())
 }
 
+/// Collects the positions that the database, the log and the watermark claim, for validation.
 fn read_disk_state<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,

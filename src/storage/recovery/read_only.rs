@@ -45,6 +45,8 @@ impl ReadOnlyStores {
         }
         check_format(dir)?;
 
+        // Open each part separately and keep its error, so that the intact parts can still be
+        // inspected.
         let scratch = TempDir::with_prefix("swarm-db-")
             .map_err(|error| StateDirError::io("copy", &std::env::temp_dir(), error))?;
         let db = open_db(dir, ring, options);
@@ -84,6 +86,7 @@ fn open_db(
     Ok(Arc::new(Db::open_read_only(&path, ring, &options.db)?))
 }
 
+/// Opens the log through links in `scratch`, so that the original directory stays untouched.
 fn open_log(
     dir: &StateDir,
     ring: &DekRing,
@@ -149,6 +152,7 @@ fn check_startup(
         RecoveryAction::Refuse(rejection) => return Err(validation_error(dir, rejection)),
     }
 
+    // A start would apply the remaining entries, so they must be readable.
     log.verify(disk.applied.index + 1)
         .map_err(|(_, error)| OpenError::Log(error))?;
     Ok(disk.applied)

@@ -117,6 +117,7 @@ pub(crate) fn salvage(
     (mut identity, mut epoch): (Identity, Epoch),
     replay: impl FnOnce(&RaftLog<Overlay>, &Store, u64) -> Result<u64, String>,
 ) -> Result<Report, SalvageError> {
+    // Open whatever is left of the source. The salvage can do without the log.
     let mut report = Report::default();
     let scratch = target.path().join("scratch");
     let (old_db, condition) = open_database(source, &scratch, ring, &mut report)?;
@@ -136,6 +137,9 @@ pub(crate) fn salvage(
         let start = log.last_compacted().index;
         !is_foreign(log) && readable_end(log, start) >= applied.index.max(start + 1)
     });
+
+    // Decide from which log index on the database's rows can be trusted: 0 means all rows,
+    // `u64::MAX` none, and `None` that the rows are not needed at all.
     let current_from = match whole_log {
         // A log that was never compacted makes up for any damage to the database.
         Some(log) if log.last_compacted().index == 0 => None,
@@ -144,6 +148,7 @@ pub(crate) fn salvage(
                 || (condition == Condition::Repaired
                     && applied.index < log.last_compacted().index) =>
         {
+            // The database may have lost writes, so redo those that the log still has.
             rewrite_from_log(&old_db, log, &mut report)?;
             Some(log.first_index())
         }
@@ -173,6 +178,7 @@ pub(crate) fn salvage(
         }
     }
 
+    // Report the writes that are known to have existed, but could not be replayed.
     if last > store.applied() {
         let first = store.applied() + 1;
         report
@@ -309,6 +315,8 @@ fn open_log_prefix(
             opened => return opened,
         };
 
+        // Cut the copy at the corruption, and try again. The error may name the original file,
+        // which must not be truncated.
         let name = corruption.location.file.file_name().unwrap_or_default();
         corruption.location.file = scratch.join(name);
         truncate_files(scratch, &corruption).map_err(io_error)?;
@@ -360,6 +368,8 @@ fn rewrite_from_log(
     let discarded = auxiliary::read_discarded_indexes(&db.view())?.0;
     let mut counts: TableCounts = db.record(meta::COUNTS)?.unwrap_or_default();
 
+    // If the log starts after the database ends, neither has the writes in between, and the stored
+    // counts are useless.
     if applied < start {
         let first = applied + 1;
         let doubt = format!("the writes in log entries {first} to {start} may be lost");
@@ -367,6 +377,8 @@ fn rewrite_from_log(
         counts = TableCounts::default();
     }
 
+    // Write each entry as one batch. An entry that the store had discarded only advances the
+    // applied index.
     for (index, entry) in log.read_each(start + 1..=readable_end(log, start)) {
         let entry = entry?;
         let mut actions = Vec::new();
@@ -421,6 +433,8 @@ fn copy_objects(
     current_from: u64,
     report: &mut Report,
 ) -> Result<(), StoreError> {
+    // Load the objects through a store, which rebuilds the indexes. The stored counts show how many
+    // are missing.
     let store = Store::open(db.clone())?;
     for table in Table::ALL {
         copy_table(view, table, &store)?;
@@ -434,6 +448,7 @@ fn copy_objects(
     }
     store.close();
 
+    // The loading has advanced the applied index, so set it back to that of the source.
     let mut changes = db.changes();
     // A forced recovery replaces the members anyway.
     rows::put_membership(
@@ -489,6 +504,7 @@ fn copy_table(view: &View, table: Table, store: &Store) -> Result<(), StoreError
     })?;
     restore_extensions(view, store, kinds)?;
 
+    // In a second pass, load the rows in batches of bounded size.
     let mut batch = Vec::<(Table, Bytes)>::new();
     let mut bytes = 0;
     each_object(view, table, |row, object| {

@@ -176,6 +176,7 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
         }
     }
 
+    // The term must not have gone back either, or this member could vote twice in one term.
     let expected = watermark.hard_state_term.max(disk.last.term);
     (disk.hard_state_term < expected).then_some(ValidationError::TermLost {
         term: disk.hard_state_term,

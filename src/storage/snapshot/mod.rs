@@ -90,6 +90,8 @@ impl OutgoingSnapshot {
     /// Passes each chunk to `sink`. Stops and returns false as soon as `sink` returns false. Blocks
     /// on disk I/O.
     pub fn write(&self, mut sink: impl FnMut(Vec<u8>) -> bool) -> Result<bool, StoreError> {
+        // Protobuf merges concatenated messages, so each chunk is a partial snapshot. The first has
+        // the membership.
         let head = Snapshot {
             membership: Some(ClusterSnapshot {
                 members: self.membership.members.clone(),
@@ -101,6 +103,7 @@ impl OutgoingSnapshot {
             return Ok(false);
         }
 
+        // The others have the objects, whose stored encoding is copied without decoding it.
         let view = &self.view;
         let mut objects = Vec::with_capacity(CHUNK_BYTES);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
@@ -415,6 +418,8 @@ fn build_accepted(
         sealer: sealer.clone(),
     };
 
+    // Build beside the active database, after removing the remains of any earlier attempt.
+    // Switching `ACTIVE` is the commit point.
     let path = active::database_path(dir, number + 1);
     remove(&path)?;
     let mut build_and_activate = || -> Result<Arc<Db>, SnapshotError> {
@@ -516,6 +521,7 @@ fn build(
     let index = metadata.index();
     let term = metadata.term();
 
+    // Load the objects through a temporary store, which builds their indexes.
     let store = Store::open(db.clone())?;
     let put = |objects: &[(Table, Bytes)]| load_objects(&store, Action::Create, term, objects);
     let mut decoder = Decoder::default();
@@ -542,6 +548,7 @@ fn build(
     }
     put(&resources)?;
 
+    // The store discards an invalid batch without an error, so check that nothing was dropped.
     let cluster = decoder.finish()?;
     if !store.discarded_indexes()?.is_empty() {
         return Err(corrupt("its objects violate store constraints"));

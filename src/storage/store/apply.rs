@@ -154,6 +154,8 @@ impl ApplyBatch {
             }
         }
 
+        // The derived data and the applied index go into the same batch, so that a crash cannot
+        // separate them from the rows.
         self.write_index_entries(&mut changes);
         self.summary.write(&self.dirty, &mut changes)?;
         if !self.discarded.is_empty() {
@@ -170,6 +172,7 @@ impl ApplyBatch {
         changes.put_record(meta::APPLIED, &self.applied)?;
         changes.commit()?;
 
+        // Update the cache only after the write has succeeded.
         for (index, change) in changed_rows {
             let object = change.stored().map(|object| (object, change.payload.len()));
             self.base.cache.apply_change(&change.row, object, index);

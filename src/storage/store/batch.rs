@@ -168,6 +168,7 @@ impl Batch {
             tx.roll_back(&savepoint);
         }
 
+        // Hand the transaction back for the next update, and propose it once it is full.
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
         writer.open = Some(self.new_part(tx, tx_start));
         if full {

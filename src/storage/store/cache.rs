@@ -145,6 +145,8 @@ impl ObjectCache {
         payload_bytes: usize,
         index: u64,
     ) {
+        // Large objects and history rows are not cached, but an earlier version must not stay
+        // behind.
         if payload_bytes > PAYLOAD_BYTES_MAX || is_history_row(&row) {
             shard.remove(&row);
             return;
@@ -161,6 +163,7 @@ impl ObjectCache {
             shard.bytes -= old.bytes;
         }
 
+        // Evict the least recently used entries until the shard fits.
         while shard.bytes > self.shard_bytes_max
             && let Some((_, old)) = shard.entries.pop_lru()
         {

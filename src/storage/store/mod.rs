@@ -271,11 +271,14 @@ impl Store {
         if tx.changes().is_empty() {
             return Ok(Outcome::completed());
         }
+
+        // A store without raft, as in offline tools, applies the changes itself.
         let Some(proposer) = self.proposer() else {
             self.apply_directly(tx.into_changes())?;
             return Ok(Outcome::completed());
         };
 
+        // The proposal must fit into a log entry, and the transaction must have begun on a leader.
         let bytes = tx.request_bytes();
         if bytes > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(bytes).into());

@@ -296,6 +296,7 @@ impl Reader<'_> {
         ids: &[Id],
         fill_cache: bool,
     ) -> Result<Vec<Option<AnyObject>>, StoreError> {
+        // Look in the pending changes first, since they are newer than both the cache and the disk.
         let mut results = vec![None; ids.len()];
         let mut cache_misses = Vec::new();
         for (position, id) in ids.iter().enumerate() {
@@ -312,6 +313,7 @@ impl Reader<'_> {
             return Ok(results);
         }
 
+        // Read the rest in key order, and put each object back at its requested position.
         cache_misses.sort_unstable();
         let keys = cache_misses.iter().map(|(key, _)| key.as_slice());
         let stored = self.state.view.get_many(rows::family_of(table), keys)?;
@@ -376,6 +378,8 @@ impl Reader<'_> {
             }
             By::NamePrefix(name) => {
                 let mut entries = self.entries_with_prefix(&prefix()?);
+
+                // Most tasks store no name, but derive it from their service's.
                 if table == Table::Task {
                     entries.append(&mut self.derived_names(&lower(name))?);
                 }
@@ -386,6 +390,7 @@ impl Reader<'_> {
                 Ok(dedup_ids(entries.into_values().collect()))
             }
             By::ServiceId(_) => {
+                // The index is ordered by slot before ID, so sort again.
                 let mut ids = self.ids_with_value(by, prefix()?, keys::SLOT_BYTES)?;
                 ids.sort_unstable();
                 Ok(ids)
@@ -403,8 +408,8 @@ impl Reader<'_> {
         Ok(ids)
     }
 
-    /// Returns the IDs in the index keys that start with the plain `T I value` of `by`. In each
-    /// key, the ID starts `skip_bytes` after that prefix.
+    /// Returns the IDs of the objects that an index lists under one value. `value` is the unhashed
+    /// key prefix: table, index and value. In each key, the ID starts `skip_bytes` after it.
     fn ids_with_value(
         &self,
         by: &By,

@@ -139,6 +139,7 @@ impl Summary {
             self.apply_task(&change.change, dirty);
         }
 
+        // Track the services that have been removed but still have tasks.
         if let AnyObject::Service(service) = &change.change.object {
             let id = service.id.as_str();
             if action == Action::Remove && self.has_tasks(id) {
@@ -160,6 +161,7 @@ impl Summary {
             && down.is_none_or(|ids| ids.binary_search(&task.node_id).is_ok())
     }
 
+    /// Updates the in-memory name index, and marks the object's name record for writing.
     fn apply_names(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let object = &change.change.object;
         let mut changed = false;
@@ -183,6 +185,7 @@ impl Summary {
             dirty.names.insert(auxiliary::names_key(old), Vec::new());
         }
 
+        // The record holds all of the object's names. An empty list deletes it.
         if changed || moved.is_some() {
             let keys = match change.change.action {
                 Action::Remove => Vec::new(),
@@ -197,6 +200,7 @@ impl Summary {
         }
     }
 
+    /// Moves a task between the counts by state, both cluster-wide and for its service.
     fn apply_task(&mut self, change: &Change, dirty: &mut DirtyRecords) {
         let (old, new) = match change.action {
             Action::Create | Action::Update => (change.old::<Task>(), change.get::<Task>()),
@@ -313,6 +317,7 @@ impl Summary {
             ..Summary::default()
         };
 
+        // Rebuild the name index, and note which services exist.
         let mut service_ids = BTreeSet::new();
         for table in Table::ALL {
             auxiliary::each_name_record(view, table, |id, names| {
@@ -329,6 +334,8 @@ impl Summary {
             })?;
         }
 
+        // Add up the task counts. Those of an unknown service show that it was removed before its
+        // tasks.
         auxiliary::each_service_tasks(view, |id, tasks| {
             let id = Id::from(id);
             summary.task_totals.add_all(&tasks.counts);

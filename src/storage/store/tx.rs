@@ -202,10 +202,13 @@ impl Tx {
         self.replace(object, /* is_owner */ true)
     }
 
+    /// Updates an object. `is_owner` allows it to change a task's desired state.
     fn replace<T: StoreObject>(&mut self, object: T, is_owner: bool) -> Result<Arc<T>, StoreError> {
         let mut object = Arc::new(object);
         let old = self.check_update(&T::into_any(object.clone()))?;
 
+        // A new write must be based on the stored version, and gets the next one. A replayed write
+        // already carries its metadata.
         if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
             let old_meta = old.meta().copied().unwrap_or_default();
             let stored = old_meta.version.unwrap_or_default().index;
@@ -431,6 +434,8 @@ impl Tx {
         old: Option<AnyObject>,
     ) -> Result<(), StoreError> {
         let table = object.table();
+
+        // Compare the old and new index keys, so that only the differing entries are written.
         let before = old.as_ref().map(AnyObject::index_keys).transpose()?;
         let after = match action {
             Action::Remove => KeyList::default(),
@@ -450,6 +455,7 @@ impl Tx {
             index,
         };
 
+        // The overlay lets later reads in this transaction see the change.
         self.own_overlay.apply(&change, OWN_SEQUENCE);
         self.changes.push(change);
         self.bytes += bytes;

@@ -85,6 +85,7 @@ pub(in crate::storage) fn diff_table(
         let old_row = old.take_if(|_| order.is_le());
         let new_row = new.take_if(|_| order.is_ge());
 
+        // Records of several kinds share one table, and are counted under their own names.
         let name = table_name_of_row(table, || {
             let (key, row) = new_row.as_ref().or(old_row.as_ref())?;
             row.as_ref().ok()?.decode(key).ok()
@@ -97,6 +98,7 @@ pub(in crate::storage) fn diff_table(
             }
         }
 
+        // Advance only the sides whose row was taken.
         if old_row.is_some() {
             old = next_row(first, &mut old_rows)?;
         }
@@ -116,6 +118,7 @@ fn next_row(view: &View, cursor: &mut Rows<'_>) -> Result<KeyedRow, StoreError> 
 
 /// Compares the two rows of one ID and counts the result in `summary`.
 fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut DiffSummary) -> Vec<Difference> {
+    // Identical bytes need no decoding.
     if let (Some((_, Ok(old))), Some((_, Ok(new)))) = (old, new)
         && old.payload == new.payload
     {
@@ -123,6 +126,7 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut DiffSummary) -> Vec<Dif
         return Vec::new();
     }
 
+    // Each side is absent (`None`), unreadable (`Err`) or an object.
     let decoded = |row: &KeyedRow, side| {
         let (key, row) = row.as_ref()?;
         let row = row.as_ref().map_err(Clone::clone);

@@ -104,11 +104,13 @@ pub(crate) fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, S
         ))
     };
 
+    // The key is authenticated too, so that a row cannot be passed off as another.
     let opened = db
         .sealer()
         .open(&[family.name().as_bytes(), key], HEADER_BYTES, sealed)
         .map_err(|error| corrupt(error.to_string()))?;
 
+    // The header has the index of the entry that wrote the row, and the payload's length.
     let (index, length) = opened.header.split_at(8);
     let index = index.try_into().map_or(0, u64::from_be_bytes);
     let length = length.try_into().map_or(0, u32::from_be_bytes);
