@@ -74,8 +74,9 @@ pub(crate) struct Shortage {
 }
 
 impl Shortage {
-    /// Returns a shortage if the other replicas have used up the budget, unless `task` must stop
-    /// anyway or its slot has another task that is available.
+    /// Returns the reason why the disruption budget forbids stopping `task`: too many other
+    /// replicas are unavailable. Returns `None` if the task must stop anyway, or if its replica has
+    /// another available task.
     ///
     /// A drain gives the task's node as `vacated_id`, to ask whether all tasks there may stop. We read
     /// the tasks instead of their counts, since only they show uncommitted stops.
@@ -151,7 +152,7 @@ impl fmt::Display for Shortage {
     }
 }
 
-/// A replica's number, or zero and the node ID for a global service.
+/// The key of a replica: its number, or zero and the node ID for a global service.
 type SlotId = (u64, Option<String>);
 
 fn slot_of(task: &Task) -> SlotId {

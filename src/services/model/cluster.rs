@@ -13,8 +13,8 @@ pub(crate) const DEFAULT_CLUSTER: &str = "default";
 
 pub(crate) const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
-/// Bounds of the configured period. The minimum limits 10,000 agents to 100,000 heartbeats per
-/// second; the maximum prevents deadline overflow.
+/// Bounds of the agents' heartbeat period. The minimum limits 10,000 agents to 100,000 heartbeats
+/// per second; the maximum prevents deadline overflow.
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(100);
 const HEARTBEAT_PERIOD_MAX: Duration = Duration::from_secs(86_400);
 

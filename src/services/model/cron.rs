@@ -38,7 +38,7 @@ pub fn next_run(service: &Service, now: i64) -> Option<i64> {
 /// step in its time fields keeps its interval instead.
 #[derive(Debug)]
 pub struct Schedule {
-    /// `None` for [`NEVER`].
+    /// The parsed cron expression, or `None` for a job that runs only on request.
     cron: Option<Cron>,
     zone: TimeZone,
 }
@@ -103,7 +103,7 @@ impl Schedule {
         Ok(())
     }
 
-    /// Returns the first time after `time`, if there is one.
+    /// Returns the first scheduled time after `time`, if there is one.
     pub fn next_after(&self, time: i64) -> Option<i64> {
         let start = Timestamp::from_second(time).ok()?;
         let start = start.to_zoned_datetime(self.zone.clone());
@@ -132,7 +132,8 @@ fn unknown_zone(name: &str) -> Invalid {
     Invalid(format!("unknown time zone {name:?}; did you mean {zone}?"))
 }
 
-/// Returns five or six valid fields: those of `text`, with `*` for each missing or invalid one.
+/// Suggests a valid cron expression for `text`, by putting `*` in place of each missing or invalid
+/// field.
 fn nearest_fields(parser: &CronParser, text: &str) -> String {
     let given: Vec<&str> = text.split_whitespace().take(6).collect();
     let mut fields = vec!["*"; given.len().max(5)];

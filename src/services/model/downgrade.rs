@@ -1,4 +1,5 @@
-//! The state that the previous minor version would not honour.
+//! The checks before a downgrade, which find stored state that the previous minor version would not
+//! honour.
 //!
 //! That version opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.

@@ -35,7 +35,7 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an Engine to fetch its new certificate, before its manager may stop.
 const FETCH_TIME: Duration = Duration::from_secs(2);
 
-/// Returns the ID of the manager that `node` is paired with, if it is such an Engine.
+/// If `node` is the Docker Engine on a manager's host, returns the node ID of that manager.
 pub(crate) fn manager_of(node: &Node) -> Option<&str> {
     if pair::effective_role(node) != NodeRole::Manager as i32 {
         return None;
@@ -133,12 +133,13 @@ pub(super) fn next_not_before() -> i64 {
     time::now().seconds / 60 * 60 - LEAF_BACKDATE.as_secs() as i64
 }
 
-/// The result of [`replace`].
+/// The outcome of rotating the TLS key of the Docker Engine on a manager's host.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Replacement {
     /// The Engine has a new key, or needs none.
     Done,
-    /// The host is down or locked. Its key is retired, and it has no other.
+    /// The host is down or locked. Its Engine's key is no longer accepted over the network, and the
+    /// Engine has not got a new key.
     HostAway,
     /// The Engine is up, but has no new key yet.
     Pending,

@@ -28,14 +28,16 @@ pub(crate) const EVICTED_MESSAGE: &str = "task rejected by constraint enforcer";
 
 const STOP_LABEL: &str = "swarmmanager.stop-reason";
 
-/// Defines [`TaskFacts`]. A row has a field, its label, a function that decodes the label's value,
-/// and one that encodes the field, with `None` for no label. Its doc is the text in the reference.
+/// Defines the struct of the metadata that is stored in task labels. Each row gives a field, its
+/// label, a function that decodes the label's value, and a function that encodes the field (`None`
+/// for no label). A row's doc comment also appears in the reference manual.
 macro_rules! facts {
     ($(
         $(#[doc = $doc:literal])+
         $field:ident: $type:ty = $label:expr, $decode:expr, $encode:expr;
     )+) => {
-        /// The facts about one task. The default is a task without labels.
+        /// The metadata that managers keep in a task's labels, decoded. The default value
+        /// corresponds to a task without labels.
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
         pub(crate) struct TaskFacts<'a> {
             $($(#[doc = $doc])+ pub $field: $type,)+
@@ -48,20 +50,21 @@ macro_rules! facts {
         pub(crate) const REFERENCE: &[(&str, &str)] = &[$(($label, concat!($($doc),+))),+];
 
         impl<'a> TaskFacts<'a> {
-            /// Reads all facts, without allocating: texts are borrowed from the task.
+            /// Decodes all of the manager's labels on a task, borrowing texts instead of
+            /// allocating.
             pub(crate) fn of(task: &'a Task) -> Self {
                 Self { $($field: Self::$field(task)),+ }
             }
 
             $(
-                /// Reads only the fact of this name, at the cost of one lookup.
+                /// Decodes only the task label for this field, at the cost of one map lookup.
                 pub(crate) fn $field(task: &'a Task) -> $type {
                     let value = task.annotations().labels.get($label);
                     value.map(String::as_str).map($decode).unwrap_or_default()
                 }
             )+
 
-            /// Returns the label and its new value for each fact that differs from `old`.
+            /// Returns the task label and its new value for each field that differs from `old`.
             fn changes_since(&self, old: &Self) -> Vec<(&'static str, Option<String>)> {
                 let mut changes = Vec::new();
                 $(if self.$field != old.$field {
@@ -153,7 +156,7 @@ facts! {
 }
 
 impl TaskFacts<'_> {
-    /// Applies `change` to the facts of a task, and returns true if that has changed any.
+    /// Lets `change` edit the metadata in a task's labels. Returns true if anything has changed.
     pub(crate) fn edit(task: &mut Task, change: impl FnOnce(&mut TaskFacts<'_>)) -> bool {
         let old = TaskFacts::of(task);
         let mut new = old.clone();
@@ -203,7 +206,7 @@ pub fn unreadable_labels(task: &Task) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Returns true if the label with this name holds a fact.
+/// Returns true if managers use the task label with this name for their own metadata.
 pub(crate) fn is_internal(name: &str) -> bool {
     LABELS.contains(&name)
 }
@@ -221,10 +224,11 @@ pub(crate) fn without_internal_labels(mut task: Arc<Task>) -> Arc<Task> {
 /// The spec from which a task was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The spec that its service had at the time.
+    /// The task was created from the spec that its service had at the time.
     #[default]
     ServiceSpec,
-    /// The last good spec or, while the service was held, the spec of the task's predecessor.
+    /// The task was created from the last spec known to work or, while the service's update waited
+    /// for its release command, from the spec of the task that it replaced.
     EarlierSpec,
 }
 
@@ -264,12 +268,13 @@ pub(crate) enum Trigger {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Order {
-    /// Once the successor runs and has settled.
+    /// The old task stops once its replacement runs and has had time to settle.
     StartFirst,
-    /// Once the successor is ready to start.
+    /// The old task stops once its replacement is ready to start.
     StopFirst,
-    /// Like `StopFirst` on the old task's node, but as soon as the successor gets another node. The
-    /// two have a volume that perhaps only one host can mount, and preparing a task mounts it.
+    /// The old task stops as soon as its replacement is assigned to another node, because they have
+    /// a volume that perhaps only one host can mount, and preparing a task mounts it. On the same
+    /// node, the old task stops once the replacement is ready to start.
     Exclusive,
 }
 
@@ -284,7 +289,8 @@ pub(crate) struct Succession<'a> {
 }
 
 impl<'a> Succession<'a> {
-    /// Returns the link of a first attempt, which no node has rejected.
+    /// Builds the reference from a replacement task to the task that it replaces, with an empty
+    /// list of nodes that rejected earlier attempts.
     pub(crate) fn new(
         predecessor_id: impl Into<Cow<'a, str>>,
         trigger: Trigger,
@@ -355,7 +361,7 @@ pub(crate) enum StopReason {
     Rollback,
     Scale,
     ServiceRemoved,
-    /// Its service was stopped.
+    /// The task's service was stopped.
     Stopped,
     /// A job began another iteration.
     NextIteration,
@@ -367,14 +373,15 @@ pub(crate) enum StopReason {
     Surplus,
     /// The task is moving to another node.
     Rebalance,
-    /// The home of its volumes has changed.
+    /// The task's local volumes were released, or are now recorded on another node.
     Volume,
     /// A client removed the task itself.
     TaskRemoved,
     /// The task ended by itself, or could not be run.
     #[strum_discriminants(strum(serialize = "ended"))]
     Terminated,
-    /// Holds a text such as "NODE_ID is down since TIME". The next four hold only the node ID.
+    /// The task's node is down. The value is a text such as "NODE_ID is down since TIME", whereas
+    /// the next four variants have only the node ID.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),
@@ -448,8 +455,9 @@ pub(crate) fn was_interrupted(task: &Task) -> bool {
     TaskFacts::interruption(task).is_some()
 }
 
-/// Raises the task's longest run to `run`, rounded down to milliseconds. Any leader can thus tell
-/// whether a slot has outlasted the monitor period of an update.
+/// Records on the task that its replica has run for `run`, rounded down to milliseconds, unless a
+/// longer time is recorded. Any leader can thus tell whether the replica has outlasted the monitor
+/// period of an update.
 pub(crate) fn record_run(task: &mut Task, run: Duration) {
     let run = Duration::new(run.as_secs(), run.subsec_millis() * 1_000_000);
     TaskFacts::edit(task, |facts| facts.longest_run = facts.longest_run.max(run));

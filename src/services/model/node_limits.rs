@@ -17,7 +17,7 @@ pub(crate) const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a task's error. Typical ones have a few hundred bytes.
 pub(crate) const ERROR_BYTES_MAX: usize = 4 << 10;
 const LABELS_BYTES_MAX: usize = 64 << 10;
-/// Maximum size of the plugins, and of the generic resources.
+/// Maximum size of a node's reported list of plugins, and of its list of generic resources.
 const LIST_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of the TLS information, and of the CSI information.
 const INFO_BYTES_MAX: usize = 16 << 10;
@@ -55,7 +55,8 @@ pub(crate) fn truncate_description(description: &mut NodeDescription) -> bool {
         truncate_list(&mut resources.generic, LIST_BYTES_MAX);
     }
 
-    // Drop the trust root first. The issuer should stay, because a root rotation waits for it.
+    // If a node's TLS information is too large, drop its root certificate first. The issuer should
+    // stay, because a root CA rotation waits for every node to report the new one.
     let is_escape = |c: char| is_unprintable(c) && !c.is_ascii_whitespace();
     if let Some(tls) = &mut description.tls_info
         && (tls.encoded_len() > INFO_BYTES_MAX

@@ -42,7 +42,8 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Reads only what [`Progress::running`] needs, which is nothing except during a restore.
+    /// Counts the tasks that run according to a restored backup, but that their nodes have not
+    /// confirmed. That is enough to compute running counts, and is empty except after a restore.
     pub(crate) fn read_unreported(view: &ReadTx) -> Result<Nodes, StoreError> {
         let mut nodes = Nodes::default();
         for id in unreported_task_ids(view)? {
@@ -129,6 +130,7 @@ impl Progress {
             )
         };
 
+        // Work out how many tasks the service should have, in total and at the same time.
         let Workload { mode, goal, .. } = Workload::of(service);
         let (slots, concurrency) = match mode {
             Some(Mode::ReplicatedJob(job)) => (job.total_completions, job.max_concurrent),
@@ -172,9 +174,9 @@ impl Progress {
     }
 }
 
-/// Like [`EarlierReplicas::read`], but cheap enough for a list of all services. Tasks are read only
-/// if an update is unfinished, or may have skipped a replica because of a failed or waiting task or
-/// a paused node.
+/// Finds the replicas that are still on an earlier revision, cheaply enough for a list of all
+/// services. Tasks are read only if an update is unfinished, or may have skipped a replica because
+/// of a failed or waiting task or a paused node.
 pub(crate) fn earlier_replicas(
     view: &ReadTx,
     service: &Service,
@@ -223,14 +225,14 @@ fn fills_slot(task: &Task) -> bool {
 /// if it is active and has the service's spec.
 #[derive(Default)]
 pub(crate) struct TaskScan {
-    /// Current tasks that are running.
+    /// The number of running tasks that have the service's current spec.
     pub updated: u64,
     /// The IDs of the paused nodes on which a global service has an active task. Updates skip them,
     /// so their tasks are not current.
     pub paused_nodes: HashSet<String>,
-    /// Active tasks that are running on those nodes.
+    /// The number of a global service's tasks that run on paused nodes and were not told to stop.
     pub running_on_paused: u64,
-    /// Whether a current task has been running for less than the time given to [`TaskScan::read`].
+    /// Whether an up-to-date task is running, but started too recently to count as stable.
     pub is_unstable: bool,
     /// Whether a current task is on its way to running or, in a job, to completion.
     pub is_advancing: bool,
@@ -238,20 +240,21 @@ pub(crate) struct TaskScan {
     pub slow: Option<Arc<Task>>,
     /// A current task that has not been told to start.
     pub prepared: Option<Arc<Task>>,
-    /// A current task that [`is_refused`].
+    /// An up-to-date task that the allocator, the scheduler or a volume's driver has refused.
     pub blocked: Option<Arc<Task>>,
     /// A task that has been told to stop, but is still running.
     pub stopping: Option<Arc<Task>>,
-    /// The current task with the most consecutive failures before it, unless it has become stable.
+    /// The up-to-date task whose replica has failed most often in a row, with those failures. Tasks
+    /// that have since run long enough to be stable are left out.
     pub restarting: Option<(Arc<Task>, Failures)>,
     /// The task that exited last.
     pub last_exit: Option<Arc<Task>>,
-    /// Unfilled slots whose last task has the service's spec and [`has_succeeded`].
+    /// The number of replicas that have no task now because their last, up-to-date task succeeded.
     pub succeeded: u64,
-    /// The last task of an unfilled slot, preferably a failed one.
+    /// The last task of a replica that has no live task now, preferably a failed one.
     pub ended: Option<Arc<Task>>,
-    /// `ended`, if it is not outdated and exited without success, so that it is the restart policy
-    /// that leaves its slot empty.
+    /// The task in `ended`, if it is up to date and exited without success. Its replica then has no
+    /// task because the restart policy allows no restart.
     pub abandoned: Option<Arc<Task>>,
 }
 
@@ -327,6 +330,7 @@ impl TaskScan {
             self.slow.get_or_insert_with(|| task.clone());
         }
 
+        // Remember the worst crash loop among the replicas that have not become stable.
         if !(is_running && is_old)
             && let Some(failures) = Failures::before(task)
             && self
@@ -338,7 +342,8 @@ impl TaskScan {
         }
     }
 
-    /// Examines the last task of each unfilled slot, to set `ended`, `abandoned` and `succeeded`.
+    /// Examines how the replicas without a live task have ended. Counts those that succeeded, and
+    /// picks one last task to report, preferably a failed one.
     fn add_ended(
         &mut self,
         view: &ReadTx,
@@ -390,7 +395,7 @@ pub(crate) fn is_slow(task: &Task, is_node_down: bool, now: Timestamp) -> bool {
         && (is_node_down || (is_starting && task::time_in_state(task, now) >= RESPONSE_MAX))
 }
 
-/// The last task of an unfilled slot.
+/// The outcome of the last task of a replica that has no live task now.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct SlotEnd {
     order: [Option<i128>; 2],
@@ -429,7 +434,7 @@ fn find_ends(view: &ReadTx, service: &Service, nodes: &Nodes) -> Result<Vec<Slot
         }
     })?;
 
-    // Drop the slots that another task fills.
+    // Leave out the replicas that also have a live task, or a completed task of a job.
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if has_slot(task) && fills_slot(task) {
             last_by_slot.remove(&SlotKey::of(task, service));

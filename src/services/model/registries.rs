@@ -25,7 +25,8 @@ use crate::api::types::{
 };
 use crate::storage::{By, ReadTx, Source, StoreError, StoreObject as _, Tx};
 
-/// The name of a login is this prefix followed by the registry.
+/// The name prefix of the secrets that store cluster-wide registry credentials. The registry's host
+/// follows it.
 const LOGIN_PREFIX: &str = "registry/";
 
 /// The fields of a credential that can authenticate a client.
@@ -165,6 +166,8 @@ pub(crate) fn credential_for(view: &ReadTx, task: &Task) -> Result<Option<String
         .and_then(|service| spec_for(service, &registry));
     let own = credential_in(newest.unwrap_or(task.spec()), &registry);
 
+    // The cluster's login applies if the service has no credential, or an older one of the same
+    // user.
     if let Some(login) = find_login(view, &registry)? {
         let data = &login.spec().data;
         let is_same_user = own.is_some_and(|own| username(own.as_bytes()) == username(data));
@@ -201,7 +204,8 @@ pub(crate) fn login_for_lookup(
     Ok(login.map(|login| String::from_utf8_lossy(&login.spec().data).into_owned()))
 }
 
-/// Returns the version at which a service got its credential, or 0 if that was before any login.
+/// Returns the store version at which a service got its own registry credential, or 0 if the
+/// cluster had no credential for that registry then.
 fn own_version(view: &ReadTx, service_id: &str, registry: &str) -> Result<u64, StoreError> {
     let record = view.get_record::<CredentialVersion>(service_id)?;
     let record = record.filter(|record| record.registry == registry);
@@ -248,7 +252,7 @@ pub(crate) fn new_login(registry: &str, username: &str, password: &str) -> Secre
     }
 }
 
-/// Returns the registry of a secret that is a login.
+/// If the secret stores a cluster-wide registry credential, returns the registry's host.
 pub fn login_registry(secret: &Secret) -> Option<&str> {
     if !secret.internal {
         return None;
@@ -264,12 +268,12 @@ pub(crate) fn find_login(
     Ok(source.find::<Secret>(by_name)?.pop())
 }
 
-/// Returns the selector of the secrets that are logins.
+/// Returns the selector of the secrets that store cluster-wide registry credentials.
 pub(crate) fn all_logins() -> By {
     By::NamePrefix(LOGIN_PREFIX.to_owned())
 }
 
-/// Returns the parts of a login that may be shown.
+/// Describes a cluster-wide registry credential for clients, without its password.
 pub(crate) fn describe(login: &Secret) -> RegistryLogin {
     RegistryLogin {
         host: login_registry(login).unwrap_or_default().to_owned(),

@@ -66,7 +66,8 @@ pub(crate) enum FillError {
     Variable(String, Fault),
 }
 
-/// Returns the name and the value of an entry `NAME=VALUE`, if the value has a lookup.
+/// Splits an environment variable `NAME=VALUE`, if its value has a template that the manager must
+/// fill in: a secret, or a node's label or address.
 pub(crate) fn with_lookup(entry: &str) -> Option<(&str, &str)> {
     let variable = entry.split_once('=');
     variable.filter(|(_, value)| lookups::occur_in(value))
@@ -81,7 +82,7 @@ pub(crate) fn has_lookups(spec: &TaskSpec) -> bool {
 /// the tasks that have the template, but not start them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
 pub(crate) enum Syntax {
-    /// Any lookup, with or without `trim`.
+    /// Any template that inserts a secret or a node's label or address, with or without `trim`.
     #[strum(to_string = "a secret or a node's label or address")]
     Lookup,
     #[strum(to_string = "a secret with `| trim`")]
@@ -89,7 +90,7 @@ pub(crate) enum Syntax {
 }
 
 impl Syntax {
-    /// All kinds, from the oldest to the newest. Each includes the ones after it.
+    /// All kinds of template, in the order of their introduction. Each is a superset of the next.
     pub(crate) const ALL: [Syntax; 2] = [Syntax::Lookup, Syntax::Trim];
 
     /// Returns the lowest feature level of a manager that fills in this kind of template.
@@ -107,7 +108,7 @@ impl Syntax {
             .find(|syntax| feature_level < syntax.feature_level())
     }
 
-    /// Returns the name of the first variable that has such a template.
+    /// Returns the name of the first environment variable that uses this kind of template.
     pub(crate) fn first_variable(self, spec: &TaskSpec) -> Option<&str> {
         let (name, _) = lookup_variables(spec).find(|(_, value)| match self {
             Syntax::Lookup => true,
@@ -143,7 +144,7 @@ impl Syntax {
     }
 }
 
-/// Iterates over the name and the value of each variable that has a lookup.
+/// Iterates over the name and value of each environment variable that the manager must fill in.
 fn lookup_variables(spec: &TaskSpec) -> impl Iterator<Item = (&str, &str)> {
     spec.container()
         .env
@@ -151,7 +152,8 @@ fn lookup_variables(spec: &TaskSpec) -> impl Iterator<Item = (&str, &str)> {
         .filter_map(|entry| with_lookup(entry))
 }
 
-/// Iterates over the parts of a value. An invalid value has none.
+/// Splits a variable's value into literal text and template actions. Yields nothing if it is
+/// invalid.
 fn parts(value: &str) -> impl Iterator<Item = Part> {
     lookups::split(value).unwrap_or_default().into_iter()
 }
@@ -198,8 +200,8 @@ pub(crate) fn check(source: &impl Source, spec: &ServiceSpec) -> Result<usize, F
     Ok(bytes(&filled).saturating_sub(bytes(&container.env)))
 }
 
-/// Returns the size that [`check`] finds, or 0 if it refuses a variable: the tasks are then not
-/// filled in.
+/// Returns the bytes that filling in environment variables adds to each task, or 0 if a variable
+/// cannot be filled in.
 pub(crate) fn added_bytes(source: &impl Source, spec: &ServiceSpec) -> Result<usize, StoreError> {
     match check(source, spec) {
         Ok(bytes) => Ok(bytes),
@@ -264,7 +266,8 @@ fn context_of(task: &Task, node: &Node) -> Context {
     }
 }
 
-/// Returns a container's environment, with each variable that has a lookup expanded and escaped.
+/// Returns a container's environment with secrets and node properties filled in. The filled values
+/// are escaped, so that the Engine does not expand them again.
 fn fill(
     source: &impl Source,
     container: &ContainerSpec,
@@ -294,7 +297,7 @@ fn fill(
     Ok(env)
 }
 
-/// The sources of the values for one task.
+/// The inputs for filling in the templates in one task's environment variables.
 struct Filler<'a, S> {
     source: &'a S,
     container: &'a ContainerSpec,
@@ -305,7 +308,7 @@ struct Filler<'a, S> {
 }
 
 impl<S: Source> Filler<'_, S> {
-    /// Returns the entry `NAME=VALUE` as it is sent.
+    /// Fills in one variable's template, and returns `NAME=VALUE` as it is sent to the node.
     fn variable(&mut self, name: &str, template: &str) -> Result<String, Fault> {
         let mut value = String::new();
         for part in lookups::split(template)? {
@@ -315,7 +318,8 @@ impl<S: Source> Filler<'_, S> {
             }
         }
         let entry = format!("{name}={}", lookups::escape(&value));
-        // The container runtime would quote such an entry in its error.
+        // Refuse a malformed variable here, or the container runtime would quote it, with any
+        // secret, in its error.
         if name.is_empty() || entry.contains('\0') {
             return Err(Fault::Malformed);
         }

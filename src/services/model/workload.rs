@@ -1,4 +1,5 @@
-//! A service as the rules see it: its mode, its goal and the phase of its rollout.
+//! A decoded view of a service: its mode, whether it should run tasks, and the phase of its
+//! rollout.
 //!
 //! SwarmKit's `Service` has no fields for these, and they must pass between our managers of any
 //! version and Docker's. So they are stored in the fields that it has:
@@ -25,7 +26,8 @@ use crate::api::{defaults, release, stack, time};
 /// The state of a service that decides which tasks it gets.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Workload {
-    /// `None` if the mode is unknown to this version.
+    /// The service's mode, such as replicated or global, or `None` if this version does not know
+    /// it.
     pub mode: Option<Mode>,
     pub goal: Goal,
     pub phase: Phase,
@@ -46,7 +48,7 @@ impl Workload {
                 || run_deadline(service).is_some()
                 || release::is_owned(service));
 
-        // Only a service that is not a job uses `job_status` to store a hold.
+        // In a service that is not a job, `job_status` marks the wait for a release command.
         let mut hold = None;
         if let Some(version) = service.job_status().job_iteration
             && !is_job(service)
@@ -120,7 +122,7 @@ pub enum Phase {
     /// An update that changed nothing has followed the end of the last rollout. Unlike in
     /// `Pending`, no update can begin, so a failing task cannot bring back the previous spec.
     Unchanged,
-    /// A job gets the tasks that its run still needs, if any.
+    /// The job's current run is active, and gets any tasks that it still needs.
     Running,
     /// A job waits for its next run.
     Idle,

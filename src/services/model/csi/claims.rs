@@ -33,7 +33,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Returns the name of the group, if the source is one.
+    /// Returns the name of the volume group, if the mount's source has the form `group:NAME`.
     pub(crate) fn group(&self) -> Option<&str> {
         self.source.strip_prefix(GROUP_PREFIX)
     }
@@ -54,7 +54,8 @@ pub(crate) fn claims(spec: &TaskSpec) -> Vec<Claim> {
         .collect()
 }
 
-/// Returns a task's cluster mounts in order, with [`Claim::replica`] filled in.
+/// Returns a task's mounts of cluster volumes, in order. A mount of a volume group also gets the
+/// name of the task's replica, unless the task belongs to a job.
 pub(crate) fn of_task(task: &Task) -> Vec<Claim> {
     let mut claims = claims(task.spec());
     let service = &task.service_annotations().name;
@@ -94,7 +95,7 @@ pub enum Cause {
     ReadOnly,
     /// The volume must first be detached from a node.
     Attached,
-    /// The volume's sharing excludes the claim while another task holds it.
+    /// Another task uses the volume, and the volume's sharing mode forbids this further mount.
     InUse,
     /// The node has as many volumes as the driver allows.
     Limit,
@@ -113,15 +114,17 @@ impl Cause {
     }
 }
 
-/// A [`Cause`] with the objects that it concerns.
+/// The reason why a task cannot mount a cluster volume, with the volume and node concerned.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Obstacle {
     pub cause: Cause,
-    /// The volume's name, or the claim's source if it is missing or taken.
+    /// The volume's name. If no volume exists for the mount, or all belong to other replicas, this
+    /// is the mount's source as written in the spec.
     pub volume: String,
     /// For [`Cause::Attached`] and [`Cause::InUse`], the node that has the volume.
     pub node_id: String,
-    /// For [`Cause::NoDriver`], the driver. Otherwise the error of the pending driver call, if any.
+    /// The name of the CSI driver if the node lacks it. Otherwise the last error of the driver call
+    /// that the task waits for, if any.
     pub detail: String,
 }
 
@@ -147,7 +150,7 @@ impl Obstacle {
         }
     }
 
-    /// Describes a claim whose volumes are missing or taken.
+    /// Builds the reason for a mount whose volumes do not exist, or all belong to other replicas.
     pub(crate) fn without_candidate(cause: Cause, claim: &Claim) -> Obstacle {
         Obstacle {
             cause,
@@ -156,12 +159,13 @@ impl Obstacle {
         }
     }
 
-    /// Returns the error of a task that waits. `node` is the one that has the volume.
+    /// Returns the status error of a task that waits for a volume. `node` is the node on which the
+    /// volume is attached or in use.
     pub(crate) fn describe(&self, node: Option<&Node>) -> String {
         format!("waiting for volume {} ({})", self.volume, self.why(node))
     }
 
-    /// Describes the cause, in a clause whose subject is the volume.
+    /// Says why the volume cannot be mounted, in a clause such as "it is being created".
     pub(crate) fn why(&self, node: Option<&Node>) -> String {
         let place = match node {
             Some(node) if task::is_down(node) => {
@@ -227,11 +231,12 @@ impl User {
     }
 }
 
-/// A [`Cause`], and the ID of the node that has the volume if that is part of it.
+/// The reason why a volume cannot be mounted and, if it is attached or in use, the ID of the node
+/// where it is.
 pub(crate) type Refusal<'a> = (Cause, Option<&'a str>);
 
-/// Checks whether a volume can serve one more mount on a node, apart from the node's limit.
-/// Returns the node's report on the driver.
+/// Checks whether a volume can serve one more mount on a node, ignoring the node's limit on
+/// attached volumes. Returns the node's CSI information for the volume's driver.
 pub(crate) fn check<'a, 'n>(
     volume: &'a Volume,
     users: impl Iterator<Item = &'a User> + Clone,
@@ -242,12 +247,14 @@ pub(crate) fn check<'a, 'n>(
         return Err((cause, None));
     }
 
+    // The node must have the volume's driver, and lie within the volume's topology.
     let info = state::node_info(node, &volume.spec().driver().name);
     let info = info.ok_or((Cause::NoDriver, None))?;
     if !is_accessible(volume, node, info) {
         return Err((Cause::Topology, None));
     }
 
+    // An unshared volume allows no other task, and a one-writer volume no other writer.
     if is_exclusive(volume, is_writer) {
         let is_unshared = volume.spec().access_mode().sharing() == Sharing::None;
         let mut rivals = users.clone().filter(|user| is_unshared || user.is_writer);
@@ -256,6 +263,7 @@ pub(crate) fn check<'a, 'n>(
         }
     }
 
+    // The volume may first have to be detached, from this node or from another.
     if let Err(blocked) = state::can_publish(volume, &node.id) {
         let holder = match &blocked {
             Blocked::Elsewhere(node_id) => node_id,
@@ -265,7 +273,8 @@ pub(crate) fn check<'a, 'n>(
         return Err((Cause::Attached, holder));
     }
 
-    // A placement that is not committed yet has no publish status.
+    // A single-node volume may also be promised to a task on another node. Until that placement is
+    // committed, the volume's attachments do not show it.
     if state::is_single_node(volume)
         && let Some(user) = users
             .filter(|user| user.is_runnable)

@@ -19,7 +19,7 @@ use crate::api::admin::ClusterVolumeState;
 use crate::api::types::{Service, Task, Volume, VolumeAttachment};
 use crate::storage::{Query, Source, StoreError, Stored, Tx};
 
-/// A member that a replica owns.
+/// A volume of a group that is reserved for one replica, because it has that replica's data.
 pub(crate) struct Member {
     pub volume: Arc<Volume>,
     /// The path in the container at which the replica last mounted the volume.
@@ -66,7 +66,7 @@ fn is_mounted_at(target: &str, claim: &Claim, claims: &[Claim]) -> bool {
         .any(|other| other.source == claim.source && other.target == target)
 }
 
-/// Like [`select`], but reads the replica's volumes from the store.
+/// Looks up in the store which volume of a group the replica already owns for the mount `claim`.
 pub(crate) fn own_member(
     source: &impl Source,
     claim: &Claim,

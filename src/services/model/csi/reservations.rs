@@ -95,11 +95,11 @@ impl Index {
     }
 }
 
-/// A volume, its users, and the parts of its record that affect a choice.
+/// The scheduler's cached state of a cluster volume: its object, its owner and the tasks using it.
 #[derive(Debug, Clone, Default)]
 struct Entry {
     volume: Arc<Volume>,
-    /// The users by task ID.
+    /// The tasks that use the volume, by task ID.
     users: BTreeMap<Arc<str>, User>,
     /// The error of the last attempt to create the volume.
     error: String,
@@ -123,7 +123,8 @@ impl Entry {
 }
 
 impl Reservations {
-    /// Reads the volumes. Their users are added by [`Reservations::observe_task`].
+    /// Loads all cluster volumes from the store. The caller adds the tasks that use them
+    /// afterwards.
     pub(crate) fn read(view: &ReadTx) -> Result<Reservations, StoreError> {
         let mut reservations = Reservations::default();
         for volume in view.find::<Volume>(By::All)? {
@@ -133,13 +134,13 @@ impl Reservations {
         Ok(reservations)
     }
 
-    /// Returns true if a claim may have a different outcome than at the last
-    /// [`Reservations::take_changed`].
+    /// Returns true if a volume or its use has changed since the flag was last reset, so that tasks
+    /// which wait for a volume may now be schedulable.
     pub(crate) fn has_changed(&self) -> bool {
         self.has_changed
     }
 
-    /// Returns and resets [`Reservations::has_changed`].
+    /// Returns whether a volume or its use has changed since the last call.
     pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
@@ -182,7 +183,7 @@ impl Reservations {
         self.has_changed = true;
     }
 
-    /// Copies the error and the owner from a volume's record.
+    /// Caches a volume's creation error and owning replica, from its stored record.
     pub(crate) fn observe_record(&mut self, volume_id: &str, record: ClusterVolumeState) {
         if let Some(entry) = self.volumes.get_mut(volume_id)
             && (entry.error != record.error
@@ -263,7 +264,8 @@ impl Reservations {
         }
     }
 
-    /// Updates `by_node` for one volume and node.
+    /// Updates the index of volumes by node, which lists a volume while it has an attachment or a
+    /// task on that node.
     fn reindex(&mut self, id: &str, node_id: &str) {
         if let Some(entry) = self.volumes.get(id)
             && (state::status(&entry.volume, node_id).is_some() || entry.has_user_on(node_id))
@@ -284,8 +286,8 @@ impl Reservations {
         self.choose_in_place_of(None, claims, node)
     }
 
-    /// Chooses like [`Reservations::choose`], for a task that starts only after its predecessor on
-    /// the same node has stopped.
+    /// Chooses a volume for each mount of a task, ignoring conflicts with a predecessor on the same
+    /// node that will stop before the task starts.
     pub(crate) fn choose_in_place_of(
         &self,
         predecessor_id: Option<&str>,
@@ -372,7 +374,7 @@ struct Selection<'a> {
     node: &'a Node,
     /// The ID of a task that will stop first, and so conflicts with no mount.
     predecessor_id: Option<&'a str>,
-    /// The volumes of the task's earlier claims, each with the use that the claim makes of it.
+    /// The volumes chosen so far for the task's mounts, each with how the task will use it.
     chosen: Vec<(&'a Entry, User)>,
 }
 
@@ -441,12 +443,14 @@ impl<'a> Selection<'a> {
             .chain(own.map(|(_, user)| user));
         let info = check(&entry.volume, users, claim.is_writer, self.node)?;
 
+        // Let an unused volume be detached from a node where its tasks keep failing (rule 4).
         if let Some(node_id) = entry.faulty_nodes.get(self.node.id.as_str())
             && !entry.has_user_on(node_id)
         {
             return Err((Cause::Attached, Some(node_id)));
         }
 
+        // The driver's limit matters only if the node must attach one more volume (rule 5).
         if own_count == 0 && !self.is_on_node(entry) && self.is_at_limit(info) {
             return Err((Cause::Limit, None));
         }

@@ -90,7 +90,7 @@ pub(crate) fn holds(task: &Task, volume: &Volume) -> bool {
         && (is_runnable(task) || status(volume, &task.node_id).is_some_and(is_on_node))
 }
 
-/// Returns the tasks that hold the volume.
+/// Returns the tasks that may use the volume now or later, and so keep it attached to their nodes.
 pub(crate) fn holders(source: &impl Source, volume: &Volume) -> Result<Vec<Arc<Task>>, StoreError> {
     let mut tasks = source.find::<Task>(By::VolumeAttachment(volume.id.clone()))?;
     tasks.retain(|task| holds(task, volume));

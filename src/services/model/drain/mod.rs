@@ -41,7 +41,7 @@ use crate::api::types::{Node, Service, Task};
 use crate::api::{pair, task, time};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// The settings of a drain, which [`NodeDrain`] describes.
+/// The options that the operator has chosen for a node's drain.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Options {
     pub start_first: bool,
@@ -103,7 +103,8 @@ pub(crate) fn begin(
     }
 }
 
-/// Lets the node's drain, if one is in progress, stop tasks whatever the cost.
+/// Lets the node's drain, if one is in progress, stop tasks even if that violates a disruption
+/// budget or they cannot move to another node.
 pub(crate) fn force(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
     let Some(mut drain) = in_progress(&*tx, node_id)? else {
         return Ok(());
@@ -158,7 +159,8 @@ pub(crate) fn keeps_stranded(
     })
 }
 
-/// Returns true if the node's global tasks run on until this task has stopped.
+/// Returns true for a task of a replica or of a release command that has not stopped yet. A drain
+/// stops the node's global tasks only after all such tasks.
 fn is_awaited(task: &Task) -> bool {
     (task.slot != 0 || is_attempt(task)) && !task::has_stopped(task)
 }
@@ -203,7 +205,8 @@ fn undo(tx: &mut Tx, drain: &NodeDrain) -> Result<(), StoreError> {
     tx.delete_record::<NodeDrain>(drain.node_id.as_str())
 }
 
-/// Returns the reason, if any, why the node's remaining tasks must not all stop now.
+/// Returns the disruption budget violation, if any, that stopping all remaining tasks of the
+/// drained node would cause. A forced drain ignores budgets.
 fn shortage(
     source: &impl Source,
     drain: &NodeDrain,
@@ -224,7 +227,7 @@ fn shortage(
     Ok(None)
 }
 
-/// Returns `None` while the drain goes on.
+/// Decides whether a drain has finished or failed. Returns `None` if it is still in progress.
 fn outcome(
     source: &impl Source,
     drain: &NodeDrain,

@@ -38,11 +38,12 @@ use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 /// replicas, the drain only awaits the stop.
 pub(crate) const REPLICAS_MAX: usize = 1_000;
 const CAUSE_BYTES_MAX: usize = 400;
-/// The age of a successor from which the drain of an empty node no longer waits for its image. The
-/// wait only serves to report a failed pull, and the node's database is down meanwhile.
+/// The time for which a drain waits for a replacement task to pull its image, once the old task has
+/// stopped. The wait only serves to report a failed pull, and the node's database is down
+/// meanwhile.
 const PULL_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The cause of a replica whose service can give it no other task.
+/// The reason that a drain reports for a replica which gets no replacement task.
 pub(crate) const NO_SUCCESSOR: &str =
     "its restart policy or an unfinished rollout allows no replacement";
 
@@ -77,7 +78,7 @@ pub(crate) fn initial(
 ) -> Result<DrainStatus, StoreError> {
     let mut tasks = replicas_on(source, node_id)?;
     tasks.retain(|task| staying.contains_key(&task.id) || !is_broken(task));
-    // The replicas that stay come first, so that they survive the truncation.
+    // List the replicas that cannot move first, so that they remain if the list is truncated.
     tasks.sort_by_key(|task| !staying.contains_key(&task.id));
 
     let mut replicas = Vec::new();
@@ -141,9 +142,10 @@ pub(crate) fn drained_node_ids(source: &impl Source) -> Result<BTreeSet<String>,
 #[derive(Debug)]
 pub(crate) struct Review {
     node_id: String,
-    /// The records that were read. The review is void if a client has changed them since.
+    /// The drain's records as they were read. Nothing is written if a client has changed them
+    /// since.
     read: (Option<NodeDrain>, Option<DrainStatus>),
-    /// The next status, or `None` if the node should have none.
+    /// The drain status to store, or `None` to delete the stored one.
     status: Option<DrainStatus>,
     /// The reason to undo the drain before its deadline, if there is one.
     failure: Option<String>,
@@ -166,6 +168,8 @@ impl Review {
         let drain = view.get_record::<NodeDrain>(node_id)?;
         let stored = view.get_record::<DrainStatus>(node_id)?;
 
+        // Refresh a running drain's status. If all replicas must move, a rejected replacement fails
+        // the drain.
         let mut status = get(view, node_id)?;
         let mut failure = None;
         if let Some(status) = &mut status
@@ -254,6 +258,7 @@ fn refresh(view: &ReadTx, status: &mut DrainStatus, now: Timestamp) -> Result<()
         fates.update(status)?;
     }
 
+    // The drain runs until the node is empty and no replica is still moving.
     let remaining_name = remaining.iter().map(|task| short_task_name(task)).min();
     let moving = status.replicas.iter().find(|it| it.fate() == Fate::Moving);
     let (state, message) = if let Some(name) = &remaining_name
@@ -289,7 +294,8 @@ fn rejection(status: &DrainStatus) -> Option<String> {
     Some(format!("{} cannot move: {}", replica.name, replica.cause))
 }
 
-/// The fates of a drained node's replicas in one store view.
+/// A reader that determines from one store snapshot whether each replica of a drained node has
+/// moved, is moving, or cannot move.
 struct Fates<'a> {
     view: &'a ReadTx,
     waits: Waits<'a>,
@@ -311,8 +317,9 @@ impl Fates<'_> {
         Ok(())
     }
 
-    /// Returns a replica's fate, and the reason why it does not run on another node, if it does not.
-    /// Returns `None` if the replica was scaled away or its service was removed.
+    /// Returns how far a replica has got in moving off the drained node and, unless it runs
+    /// elsewhere, the reason. Returns `None` if the replica was scaled away or its service was
+    /// removed.
     fn of(&self, replica: &DrainedReplica) -> Result<Option<(Fate, String)>, StoreError> {
         let mut tasks = self.view.find::<Task>(By::Slot {
             service_id: replica.service_id.clone(),
@@ -340,6 +347,7 @@ impl Fates<'_> {
                 )
             });
 
+        // A node's rejection counts only until a later replacement is ready to start.
         let is_prepared = successor.is_some_and(|task| {
             task::observed_state(task) >= READY && task::observed_state(task) != REJECTED
         });
@@ -379,7 +387,8 @@ impl Fates<'_> {
             && (task::is_runnable(task) || !time::precedes(reported, self.started, self.now))
     }
 
-    /// Says where to find the node's report, which may contain the task's environment.
+    /// Builds a message that tells the operator where to read why a node rejected the task. The
+    /// error itself is not quoted, because it may contain the task's environment.
     fn describe_rejection(&self, task: &Task) -> Result<String, StoreError> {
         let node = self.view.get::<Node>(&task.node_id)?;
         Ok(format!(
@@ -389,7 +398,8 @@ impl Fates<'_> {
         ))
     }
 
-    /// Returns the fate of a replica whose replacement has a node, or may still get one.
+    /// Decides whether a drain counts a replica as moved, given a replacement task that has a node
+    /// or may still get one.
     fn under_way(&self, successor: &Arc<Task>) -> Result<(Fate, String), StoreError> {
         if task::is_serving(successor) {
             return Ok((Fate::Moved, String::new()));
@@ -406,7 +416,8 @@ impl Fates<'_> {
         }
 
         let fate = match wait.cause {
-            // A dependency, a crash loop and a health check may all need the drained node.
+            // Count the replica as moved if it waits for a dependency, a restart delay or a health
+            // check. Each may need a service that returns only with the drained node.
             Cause::Dependency(_) => Fate::Moved,
             Cause::RestartDelay { .. } if task::observed_state(successor) >= READY => Fate::Moved,
             Cause::Agent(_) if task::observed_state(successor) > READY => Fate::Moved,
@@ -416,7 +427,8 @@ impl Fates<'_> {
         Ok((fate, wait.to_string()))
     }
 
-    /// Returns the fate of a replica whose replacement is unschedulable, or has got no IP address.
+    /// Decides whether a drain should keep waiting for a replica whose replacement is
+    /// unschedulable, or has got no IP address.
     fn without_node(&self, successor: &Arc<Task>) -> Result<(Fate, String), StoreError> {
         let error = successor.status().err.clone();
         for claim in claims::of_task(successor) {
@@ -435,7 +447,8 @@ impl Fates<'_> {
             return Ok((Fate::Staying, error));
         };
 
-        // The error may be out of date, or a node may have yet to register with a new leader.
+        // Keep waiting if a node fits now, since the task's scheduling error may be stale, or if a
+        // node may have yet to register with a new leader.
         let may_get_node = wait.survey.as_ref().is_some_and(|survey| {
             let mut rejections = survey.rejections.iter();
             survey.suitable > 0 || rejections.any(|group| group.reason == Reason::Unreachable)

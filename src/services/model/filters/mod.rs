@@ -81,7 +81,7 @@ impl Filter {
         }
     }
 
-    /// Describes `count` rejections.
+    /// Returns the message which says that this scheduling filter has rejected `count` nodes.
     pub(crate) fn describe(self, count: u32) -> String {
         let text = self.text();
         let nodes = if count == 1 { "node" } else { "nodes" };
@@ -282,12 +282,13 @@ impl Requirements {
             || !(self.generic.is_empty() && self.host_ports.is_empty() && self.claims.is_empty())
     }
 
-    /// Returns the first static filter that rejects the node.
+    /// Returns the first filter that rejects the node regardless of the tasks running there.
     pub(crate) fn static_rejection(&self, node: &Node) -> Option<Filter> {
         first_failing_filter(|filter| self.passes_static(filter, node))
     }
 
-    /// Runs a filter if it is static. The other filters pass.
+    /// Returns whether the node passes `filter`. Filters that depend on the node's other tasks,
+    /// such as the one for free resources, always pass here.
     pub(crate) fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
             Filter::Volume => self

@@ -27,7 +27,7 @@ pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::
 pub struct NodeIndex(u32);
 
 impl NodeIndex {
-    /// Returns the index into a vector of [`Nodes::index_count`] entries.
+    /// Returns the node's position in a vector that has one element per node index.
     pub fn position(self) -> usize {
         self.0 as usize
     }
@@ -36,7 +36,7 @@ impl NodeIndex {
 /// A node's sort key, the same for all services. The node with the least load is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
-    /// The active tasks, without those that are about to leave.
+    /// The number of tasks that should run on the node, without those whose replacement is placed.
     pub load: u32,
     /// The tie-breaker: a number that sorts like the node ID.
     order: u64,
@@ -99,7 +99,7 @@ pub(crate) struct NodeInfo {
     pub id: Arc<str>,
     /// An integer that sorts like the node ID.
     order: u64,
-    /// `None` if the node was removed or has not been seen yet.
+    /// The node object, or `None` if the node was removed or has not been seen yet.
     node: Option<Arc<Node>>,
     nano_cpus_reserved: i128,
     memory_bytes_reserved: i128,
@@ -110,7 +110,7 @@ pub(crate) struct NodeInfo {
     host_ports: BTreeMap<HostPort, u32>,
     /// Number of tasks that hold resources.
     tasks: u32,
-    /// Number of those tasks that are desired to run.
+    /// Number of the node's unterminated tasks that have not been told to stop.
     active: u32,
     /// Number of active tasks whose replacement has been placed, and is counted instead.
     leaving: u32,
@@ -205,16 +205,16 @@ impl NodeInfo {
 /// The usage and ranking of all nodes.
 #[derive(Debug, Default)]
 pub struct Nodes {
-    /// Indexed by [`NodeIndex`]. `None` for the `free_indexes`.
+    /// The resource usage of each node, by node index. An unused index has `None`.
     infos: Vec<Option<NodeInfo>>,
     free_indexes: Vec<NodeIndex>,
     by_id: HashMap<Arc<str>, NodeIndex>,
     order: IdOrder,
-    /// Known nodes, best first.
+    /// The existing nodes, least loaded first.
     ranking: BTreeSet<Rank>,
     /// The number of active tasks by service ID and node. Zero counts are omitted.
     service_counts: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
-    /// Nodes changed since the last [`Nodes::take_changed`].
+    /// The nodes whose object or resource usage has changed since the scheduler last asked.
     changed_nodes: BTreeSet<NodeIndex>,
     /// The cluster volumes, and their use on the nodes.
     pub(crate) reservations: Reservations,
@@ -260,7 +260,7 @@ impl Nodes {
         Some((info.node.as_ref()?, info))
     }
 
-    /// Iterates over the known nodes, best first.
+    /// Iterates over the existing nodes, least loaded first.
     pub(crate) fn ranking(&self) -> impl Iterator<Item = NodeIndex> {
         self.ranking.iter().map(|rank| rank.index)
     }
@@ -343,8 +343,8 @@ impl Nodes {
         index
     }
 
-    /// Gives every node a new `order` and rebuilds the ranking. This is needed when [`IdOrder`] has
-    /// no free number between those of a new node's neighbors.
+    /// Reassigns the integers that stand for node IDs in comparisons, and rebuilds the ranking.
+    /// This is needed when no integer is free between those of a new node's neighbors in ID order.
     fn renumber(&mut self) {
         for (id, order) in self.order.renumber() {
             if let Some(index) = self.by_id.get(id)
@@ -387,7 +387,7 @@ impl Nodes {
         self.add_to_ranking(index);
     }
 
-    /// Reverses [`Nodes::add_task`].
+    /// Subtracts a task's resources and ports from the usage of its node.
     pub fn remove_task(&mut self, index: NodeIndex, task_id: &str, usage: &TaskUsage) {
         self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
@@ -465,7 +465,8 @@ impl Nodes {
         }
     }
 
-    /// Must be called before a node's `Rank` changes, and be followed by `add_to_ranking`.
+    /// Takes a node out of the set that is sorted by load. Call this before the node's load
+    /// changes, and `add_to_ranking` afterwards.
     fn remove_from_ranking(&mut self, index: NodeIndex) {
         if let Some(rank) = self.rank_of(index) {
             self.ranking.remove(&rank);
@@ -478,7 +479,7 @@ impl Nodes {
         }
     }
 
-    /// Returns `None` for a node that is not known.
+    /// Returns the key that sorts a node by load, or `None` if it was removed or has not been seen.
     pub(crate) fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
         let (_, info) = self.node_and_info(index)?;
         Some(Rank {
@@ -488,7 +489,7 @@ impl Nodes {
         })
     }
 
-    /// Frees the index of a node that is not known and holds no tasks.
+    /// Frees a node's index for reuse, if it has no node object and no task uses its resources.
     fn release_if_empty(&mut self, index: NodeIndex) {
         let is_unused = |info: &mut NodeInfo| info.node.is_none() && info.tasks == 0;
         if let Some(info) = self.infos[index.position()].take_if(is_unused) {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-/// Initial gap between neighboring numbers.
+/// Initial gap between the integers of neighboring node IDs, which leaves room for later IDs.
 const STEP: u64 = 1 << 32;
 
 /// An order-preserving map from IDs to integers.
@@ -35,7 +35,8 @@ impl IdOrder {
         self.numbers.remove(id);
     }
 
-    /// Spreads the numbers evenly and yields the new assignments.
+    /// Gives all IDs new, evenly spaced integers in the same order, and yields each ID with its
+    /// integer.
     pub(crate) fn renumber(&mut self) -> impl Iterator<Item = (&Arc<str>, u64)> {
         let numbers = self.numbers.iter_mut().zip(1..);
         numbers.map(|((id, number), position)| {

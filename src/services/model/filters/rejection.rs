@@ -11,9 +11,9 @@ use crate::services::model::csi::reservations::Reservations;
 /// A node resource that tasks can reserve.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// In nano-CPUs.
+    /// CPU, measured in billionths of a core.
     Cpu,
-    /// In bytes.
+    /// Memory, measured in bytes.
     Memory,
     /// A generic resource, by its kind.
     Generic(String),
@@ -24,7 +24,7 @@ pub enum Resource {
 pub struct Shortage {
     pub resource: Resource,
     pub needed: i128,
-    /// Negative if tasks reserve more than the node has.
+    /// The node's unreserved amount, which is negative if tasks reserve more than the node has.
     pub free: i128,
 }
 
@@ -34,7 +34,7 @@ pub enum Reason {
     /// Another node holds the volume with this name.
     Volume(String),
     Down,
-    /// Neither ready nor known to be down.
+    /// The node is neither ready nor known to be down.
     Unreachable,
     Drained,
     Paused,
@@ -42,14 +42,14 @@ pub enum Reason {
     NoContainerExecutor,
     /// The task is a host process, which the node cannot run.
     NoProcessExecutor,
-    /// These resources are insufficient.
+    /// The node has too little of these resources free.
     Resources(Vec<Resource>),
     Plugin(Plugin),
     /// Position of the first constraint that the node does not satisfy, in the task's list.
     Constraint(usize),
-    /// The node's operating system and architecture.
+    /// The task does not support the node's operating system and architecture, which are given.
     Platform(String, String),
-    /// This port is in use.
+    /// Another task on the node uses this host port.
     HostPort(HostPort),
     /// The node already runs this many tasks of the service, which is the limit.
     MaxReplicas(u64),

@@ -19,7 +19,7 @@ pub(crate) struct Survey {
     pub nodes: u32,
     /// Number of nodes that pass all filters.
     pub suitable: u32,
-    /// The rejections, most frequent first.
+    /// The rejected nodes, grouped by reason, with the largest group first.
     pub rejections: Vec<RejectionGroup>,
 }
 
@@ -30,7 +30,8 @@ pub(crate) struct RejectionGroup {
     pub reason: Reason,
     /// Number of nodes rejected for this reason.
     pub nodes: u32,
-    /// The nodes with the smallest shortage, then the lowest IDs.
+    /// A few of the rejected nodes: those that lack the least resources, then those with the lowest
+    /// IDs.
     pub examples: Vec<ExampleNode>,
 }
 
@@ -50,7 +51,8 @@ impl ExampleNode {
     }
 }
 
-/// Evaluates the nodes, except those for whose ID `skip` returns true.
+/// Runs a task's scheduling filters on all nodes, and groups the rejected nodes by reason. Leaves
+/// out the nodes for whose ID `skip` returns true.
 pub(crate) fn survey(
     nodes: &Nodes,
     service_id: &str,
@@ -71,6 +73,7 @@ pub(crate) fn survey(
             continue;
         };
 
+        // Count the node under its detailed reason, such as the constraint that it fails.
         let (reason, shortages) =
             requirements.rejection_reason(filter, node, info, &nodes.reservations);
         let group = groups.entry(reason.clone()).or_insert(RejectionGroup {
@@ -93,7 +96,7 @@ pub(crate) fn survey(
 }
 
 impl RejectionGroup {
-    /// Adds an example, keeping only those with the smallest shortages.
+    /// Adds a rejected node to the examples, keeping only the few that lack the least resources.
     fn add_example(&mut self, example: ExampleNode) {
         let at = self
             .examples

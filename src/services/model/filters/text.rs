@@ -131,7 +131,7 @@ pub(crate) fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
     texts.join(", ")
 }
 
-/// Converts the reasons to their API form.
+/// Converts the reasons for which the scheduler rejected nodes to their API messages.
 pub(crate) fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
     groups
         .iter()

@@ -33,10 +33,11 @@ pub(crate) use record::{SpecPart, append, changed_parts, record, record_rollback
 pub use row::{Row, Verb};
 pub(crate) use settings::{Settings, is_confidential};
 
-/// The pseudo-kind under which a purge is recorded, so that the purged object has no records left.
+/// The object kind under which the purge of an object's history is itself recorded. It is no real
+/// kind, so that no record is left under the purged object's own key.
 const PURGES: &str = "purge";
 
-/// Returns the prefix of the IDs of an object's rows in `part`.
+/// Returns the key prefix of one object's history rows, within the key range `part`.
 pub(crate) fn id_prefix(
     source: &impl Source,
     part: Part,
@@ -49,12 +50,14 @@ pub(crate) fn id_prefix(
     Ok(format!("{}{hash}/", part.prefix()))
 }
 
-/// Returns the hash in the ID of a row, which is the same for an object's changes and data.
+/// Extracts the hash of an object's kind and name from the key of a history row. All rows about
+/// that object have the same hash.
 pub(crate) fn hash_in(id: &str) -> &str {
     id.split('/').nth(2).unwrap_or_default()
 }
 
-/// Calls `f` with each change whose index is at least `first`. Decrypts no other row.
+/// Calls `f` with each history record from the store version `first` onwards. Decrypts no other
+/// row.
 pub(crate) fn each_change_from(
     view: &ReadTx,
     first: u64,

@@ -48,7 +48,7 @@ pub fn actor_text(record: &HistoryRecord) -> String {
     }
 }
 
-/// Decodes a record's `object`. Returns `None` if it has none.
+/// Decodes the copy of the changed object that a history record contains, if it has one.
 pub fn object_of(record: &HistoryRecord) -> Option<AnyObject> {
     if record.object.is_empty() {
         return None;
@@ -367,14 +367,16 @@ pub fn select(
     let is_selected = |record: &HistoryRecord| stack.is_empty() || record.stack == *stack;
     let mut services = stack_objects::<Service>(view, stack)?;
 
-    // Find the states to restore. Of the live `services`, keep those that already existed then.
+    // Find the object states to restore: those at the requested point, or else those before the
+    // latest removal. Of the stack's current services, keep those that already existed then.
     let mut states = Vec::new();
     let problem = if let Some(at) = &request.at {
         if !stack.is_empty() {
             check_horizon(view, stack, at)?;
         }
         for records in &histories {
-            // Only a service without records is known to have existed unchanged.
+            // A current service is known to have existed unchanged at that point only if it has no
+            // history records.
             services.retain(|service| records.iter().all(|each| each.object_id != service.id()));
             match state(records, up_to(records, at)) {
                 Ok(Some(record)) if is_selected(&record) => states.push(Ok(record)),
@@ -421,7 +423,7 @@ fn check_horizon(view: &ReadTx, stack: &str, point: &HistoryPoint) -> Result<(),
     )))
 }
 
-/// Selects a stack's objects as they are, as when it is taken out of a backup.
+/// Selects the current state of a stack's objects for a restore, as when `view` is a backup.
 pub fn select_current(view: &ReadTx, stack: &str) -> Result<HistorySelection, QueryError> {
     let objects = [
         stack_objects::<Network>(view, stack)?,
@@ -444,8 +446,8 @@ pub fn select_current(view: &ReadTx, stack: &str) -> Result<HistorySelection, Qu
     Ok(selection)
 }
 
-/// Builds a selection from the states to restore, adding their data and credentials. A state that
-/// is unknown or has lost its data is listed as an obstacle.
+/// Builds the list of objects to restore from the history, adding secret and config data and
+/// registry credentials. An object whose spec or data is no longer kept is reported as an obstacle.
 fn collect(
     view: &ReadTx,
     states: Vec<Result<HistoryRecord, QueryError>>,

@@ -27,8 +27,9 @@ use crate::storage::{
     Stored, Tx,
 };
 
-/// The space in a transaction that is reserved for bare records. Specs and data are omitted rather
-/// than use it, because the history must not make a transaction too large.
+/// The bytes of a transaction that are reserved for history records without a spec or data. Specs
+/// and data are omitted rather than use this space, because the history must not make a transaction
+/// too large.
 const RESERVED_BYTES: usize = 16 << 10;
 /// The largest spec or data that is kept while the disk is nearly full, so that removals free space.
 const LOW_DISK_BYTES_MAX: usize = 16 << 10;
@@ -62,7 +63,7 @@ impl Edit {
         })
     }
 
-    /// Returns the last state in which the object existed.
+    /// Returns the object as it is after the transaction or, if it was deleted, as it was before.
     fn object(&self) -> Option<&AnyObject> {
         self.after.as_ref().or(self.before.as_ref())
     }
@@ -91,7 +92,8 @@ impl Edit {
     }
 }
 
-/// Records `changes`, once per kind and name. `author` supplies `actor` and `by_restore`.
+/// Writes one history record for each object, by kind and name, that a transaction has changed.
+/// `author` says who made the changes, and whether they are part of a restore.
 pub(crate) fn record(
     tx: &mut Tx,
     author: &HistoryRecord,
@@ -122,8 +124,9 @@ pub(crate) fn record(
     Ok(())
 }
 
-/// Returns whether a removal only accompanies another change: that of an expired token when one is
-/// created, or that of a pair's `swarmd` when its Engine is removed.
+/// Returns whether a deletion is only a side effect, and so gets no history record. Creating a join
+/// token deletes the expired ones, and removing a manager's Docker Engine deletes its `swarmd`
+/// node.
 fn is_removal_implied(tx: &Tx, object: &AnyObject) -> Result<bool, StoreError> {
     match Node::from_any(object).and_then(|node| pair::engine_id(node)) {
         Some(engine_id) => Ok(tx.get::<Node>(engine_id)?.is_none()),
@@ -131,8 +134,8 @@ fn is_removal_implied(tx: &Tx, object: &AnyObject) -> Result<bool, StoreError> {
     }
 }
 
-/// Returns a node as clients see it. For either half of a pair, that is the Engine with the desired
-/// role of the `swarmd`.
+/// Returns a node as clients see it. A host that has both a Docker Engine node and a `swarmd` node
+/// appears as the Engine's node, with the desired role of the `swarmd`.
 fn host_of(tx: &Tx, node: &Arc<Node>) -> Result<Arc<Node>, StoreError> {
     let partner = |id: Option<&str>| id.map_or(Ok(None), |id| tx.get::<Node>(id));
     let swarmd = partner(pair::hidden_swarmd_id(node))?.unwrap_or(node.clone());
@@ -180,6 +183,7 @@ pub(crate) fn retain(tx: &mut Tx, object: &AnyObject) -> Result<(), StoreError> 
         return Ok(());
     }
 
+    // A superseded secret or config has been renamed, but its history is under the original name.
     let name = former_name(&annotations.labels).unwrap_or(&annotations.name);
     let row = HistoryRecord {
         index: tx.stamp().version,
@@ -234,7 +238,8 @@ fn record_existing(
 ) -> Result<(), StoreError> {
     let meta = object.meta().copied().unwrap_or_default();
     let version = meta.version.unwrap_or_default().index;
-    // Looking for the record of that version is much cheaper than looking for any.
+    // Skip an object that has a history. Try the key of its last change first, since that lookup is
+    // much cheaper than a prefix scan.
     let last_id = change_id(tx, kind, name, version)?;
     if tx.record_exists::<HistoryRecord>(&last_id)? || has_history(tx, kind, name)? {
         return Ok(());
@@ -348,7 +353,8 @@ pub(crate) fn changed_parts(
         .filter_map(|(name, differs)| differs.then_some(name))
 }
 
-/// Names the notable effects of an update, including all that a record's spec does not show.
+/// Summarizes an object's update for the history, in phrases such as "new join token". They include
+/// the changes that the recorded spec does not show.
 fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
     let mut effects = Vec::new();
     let mut add = |applies: bool, text: &str| effects.extend(applies.then(|| text.to_owned()));
@@ -387,7 +393,7 @@ fn summary(before: &AnyObject, after: &AnyObject) -> Vec<String> {
     effects
 }
 
-/// Names the notable effects of an update of a service.
+/// Summarizes a service's update for the history, in phrases such as "replicas 2 to 3".
 fn service_summary(old: &Service, new: &Service) -> Vec<String> {
     let mut effects = Vec::new();
 
@@ -564,9 +570,10 @@ pub(crate) fn append(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), Store
     put(tx, record)
 }
 
-/// Stores a record, without its spec if that does not fit.
+/// Stores a history record. Drops its copy of the spec if that is too large for the transaction, or
+/// for a nearly full disk.
 fn put(tx: &mut Tx, mut record: HistoryRecord) -> Result<(), StoreError> {
-    // The ID needs the salt, which is created with the table.
+    // The record's key contains a salted hash, and the salt is created with the history table.
     tx.ensure_table(RecordTable::History)?;
     if !fits(tx, &record) {
         record.object = Vec::new();

@@ -7,7 +7,7 @@ use crate::storage::Query;
 /// The ID of the row that marks how far back the history of all stacks is complete.
 pub(crate) const HORIZON_ID: &str = "history/horizon";
 
-/// A part of the ID space of the history.
+/// A key range of the history table. Each kind of row has its own range.
 #[derive(Clone, Copy)]
 pub(crate) enum Part {
     Changes,
@@ -16,12 +16,12 @@ pub(crate) enum Part {
 }
 
 impl Part {
-    /// Returns the start of the IDs in this part.
+    /// Returns the prefix that all keys in this range of the history table have.
     pub(crate) fn prefix(self) -> String {
         [HISTORY_ID_PREFIX, self.directory()].concat()
     }
 
-    /// Selects all rows in this part.
+    /// Returns a query for all rows in this key range of the history table.
     pub(crate) fn query(self) -> Query<HistoryRecord> {
         Query::history(self.prefix())
     }
@@ -40,7 +40,7 @@ impl Part {
     }
 }
 
-/// A value of [`HistoryRecord::verb`].
+/// The operation that a history record describes, such as a creation or a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display, strum_macros::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum Verb {
@@ -57,7 +57,7 @@ pub enum Verb {
     /// The state of an object before its first recorded change.
     Existing,
     Purge,
-    /// A verb of a later version.
+    /// An operation that a later version of the manager recorded, and this version does not know.
     Unknown,
 }
 
@@ -76,7 +76,7 @@ impl Verb {
     }
 }
 
-/// A decoded row.
+/// A row of the history table, classified by its key.
 pub enum Row {
     Change(Verb, HistoryRecord),
     /// A deleted secret or config with its data, or the registry credentials of a deleted service.
@@ -87,7 +87,7 @@ pub enum Row {
 }
 
 impl Row {
-    /// Classifies a record by its ID. Returns `None` if that is in no known part.
+    /// Determines the kind of a history row from its key. Returns `None` for an unknown key prefix.
     pub fn new(id: &str, record: HistoryRecord) -> Option<Row> {
         if Part::Changes.contains(id) {
             Some(Row::Change(Verb::of(&record), record))
@@ -100,7 +100,7 @@ impl Row {
         }
     }
 
-    /// Returns the stored form.
+    /// Returns the stored history record, whatever the kind of row.
     pub fn record(&self) -> &HistoryRecord {
         match self {
             Row::Change(_, record) | Row::Data(record) | Row::Horizon(record) => record,

@@ -27,7 +27,8 @@ const ATTEMPTS: u64 = 3;
 const ATTEMPT_DELAY: Duration = Duration::from_secs(10);
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(3600);
 
-/// Splits a command into words as a shell would. The error completes "the command".
+/// Splits a command into words as a shell would. An error is a phrase such as "is empty", to be
+/// printed after "the command".
 pub(crate) fn words(command: &str) -> Result<Vec<String>, &'static str> {
     let words = shlex::split(command).ok_or("has an unclosed quote or ends with a backslash")?;
     if command.contains('\0') {
@@ -39,13 +40,14 @@ pub(crate) fn words(command: &str) -> Result<Vec<String>, &'static str> {
     Ok(words)
 }
 
-/// Returns the time that a service allows for all attempts together, or `None` for no limit.
+/// Returns the time limit for a service's release command, including retries, or `None` for no
+/// limit.
 pub(crate) fn deadline(owner: &Annotations) -> Option<Duration> {
     let limit = labels::duration(owner, RUN_DEADLINE_LABEL).unwrap_or(DEFAULT_DEADLINE);
     (!limit.is_zero()).then_some(limit)
 }
 
-/// Returns the spec of the job for the owner's current spec.
+/// Derives the spec of the job that runs a release command from the current spec of its service.
 pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
     let spec = owner.spec();
     let mut task = spec.task().clone();
@@ -57,6 +59,7 @@ pub(crate) fn for_run(owner: &Service) -> ServiceSpec {
         window: None,
     });
 
+    // The command must fit beside the service's old tasks, and must not receive their traffic.
     if let Some(resources) = &mut task.resources {
         resources.reservations = None;
     }
@@ -96,7 +99,8 @@ pub(crate) fn retire(spec: &mut ServiceSpec) {
     spec.task = Some(Shared::new(TaskSpec {
         runtime: Some(Runtime::Container(container)),
         log_driver: task.log_driver,
-        // The reaper keeps as many tasks as this allows attempts, whatever the history limit.
+        // Keep the restart policy, so that garbage collection retains the task of every attempt,
+        // whatever the task history limit.
         restart: task.restart,
         ..TaskSpec::default()
     }));

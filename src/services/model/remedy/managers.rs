@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
 
-/// An act on a manager's host. "There" is the manager that the finding names.
+/// An instruction for the operator to repair a manager. In the texts, "there" means the host of the
+/// manager that has the problem.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
 pub enum ManagerRemedy {
     #[strum(to_string = "if that lasts, compare `swarmctl cluster status` on all managers")]

@@ -93,13 +93,13 @@ pub enum Remedy {
     Restart {
         service: String,
     },
-    /// Bring data to a task that cannot be moved to it.
+    /// Copy local volumes to a task's node, because the task cannot move to the node with the data.
     CopyVolumes {
         volumes: Vec<String>,
         from: NodeRef,
         to: NodeRef,
     },
-    /// Give a service the volume affinity `require`.
+    /// Make a service's tasks run only on the node that has their local volumes.
     Require {
         service: String,
     },
@@ -120,7 +120,7 @@ pub enum Remedy {
     AddToGroup {
         group: String,
     },
-    /// Use the member of a group that belongs to a removed service.
+    /// Reuse a volume of a group that is still reserved for a replica of a removed service.
     TakeOverMember {
         volume: String,
         service: String,
@@ -185,7 +185,7 @@ pub enum Remedy {
     RestartEngine {
         id: String,
     },
-    /// Give a container the current Docker socket.
+    /// Make a container mount the Docker socket again, because its mount refers to an old socket.
     RemountSocket {
         container: String,
     },
@@ -198,7 +198,7 @@ pub enum Remedy {
     StopOldHost {
         addr: String,
     },
-    /// End the pause after a restore.
+    /// Resume orchestration, which is paused after the restore of a backup.
     Resume,
     RemovePlaceholders,
     /// Remove the down workers, of which `count` have an address in a network that is short of them.
@@ -229,7 +229,7 @@ pub enum Remedy {
     Prefer {
         service: String,
     },
-    /// Say for each stateful service whether it may leave its data.
+    /// Decide for each service with local volumes whether it may move to a node without its data.
     ChooseAffinity,
     /// Create a cluster volume again, with a valid access mode.
     RecreateVolume {

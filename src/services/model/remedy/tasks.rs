@@ -120,7 +120,8 @@ pub enum TaskRemedy {
 }
 
 impl TaskRemedy {
-    /// Returns the two ways to end the wait for a volume of a restored host.
+    /// Returns the operator's two options for a volume whose data a restored host still lacks: copy
+    /// the data back, or accept the volume as empty.
     pub fn for_awaited_volume(awaited: &AwaitedVolume) -> [TaskRemedy; 2] {
         let volume = awaited.name.clone();
         let place = match awaited.path.as_str() {

@@ -1,7 +1,8 @@
-//! The homes that a restored cluster cannot trust.
+//! The replicas whose recorded data location may be out of date after the restore of a backup.
 //!
-//! A database may have moved since the backup, or be newer than it. Only a node that still runs the
-//! backup's task proves its home. For any other replica, the operator says where the data is.
+//! A database may have moved since the backup, or be newer than it. Its recorded node is confirmed
+//! only if that node still runs the backup's task. For any other replica, the operator says where
+//! the data is.
 
 use crate::api::admin::{RestorePhase, RestoredNode, VolumePin};
 use crate::api::task;
@@ -11,7 +12,7 @@ use crate::services::model::volumes::spec::{Replica, Scale};
 use crate::services::model::volumes::{awaited, stored, tasks};
 use crate::storage::{By, Query, Source, StoreError, Tx};
 
-/// Maximum number of a service's replicas that are examined.
+/// Maximum number of a service's replicas whose data location is checked after a restore.
 const REPLICAS_MAX: u64 = 64;
 
 /// Returns the stateful replicas of a service that no node has reported as running. A service that
@@ -28,7 +29,7 @@ pub(super) fn unconfirmed(
         return Ok(Vec::new());
     }
 
-    // The service would fill the slots that have data first, and then the lowest others.
+    // Work out which replica numbers would run: first those that have data, then the lowest others.
     let with_data = stored::slots_with_data(source, service)?;
     let mut slots: Vec<_> = with_data.keys().copied().collect();
     slots.sort_by_key(|slot| with_data[slot]);
@@ -50,10 +51,12 @@ pub(super) fn unconfirmed(
     Ok(slots.into_iter().filter_map(replica).collect())
 }
 
-/// Makes the node of a pin in this transaction the home of the [`unconfirmed`] replicas.
+/// If this transaction has constrained a service to one node during a restore, records that node as
+/// the data location of each replica that no node has reported as running.
 ///
-/// An ordinary pin only permits a move, and a deploy without the constraint withdraws it. During a
-/// restore the pin says where the data already is, so that deploy must not lead back to an old copy.
+/// Normally such a constraint only permits a move, and a deploy without it withdraws that
+/// permission. During a restore it says where the data already is, so that deploy must not lead
+/// back to an old copy.
 pub(crate) fn apply_pin(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     if super::phase(&*tx)? != RestorePhase::Running
         && let Some(pin) = tx.get_record::<VolumePin>(&service.spec().annotations().name)?

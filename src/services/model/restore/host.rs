@@ -1,4 +1,4 @@
-//! The identity of the host on which a pair's backup is restored.
+//! The takeover of a lost host's node ID by the new host on which its backup is restored.
 //!
 //! Constraints, labels and homes name a host by the node ID of its Engine. A new server has a new
 //! Engine, and if that joined as a new node, every database would wait for the lost one. A backup
@@ -56,7 +56,8 @@ pub(crate) fn replace(tx: &mut Tx, engine: &Node, token: &str) -> Result<(), Sto
     await_new_engine(tx, engine)
 }
 
-/// Consumes `token` if it is one from [`replace`], and returns the node that it stands for.
+/// If `token` is a single-use join token with which a new host takes over a lost host's node ID,
+/// consumes the token and returns that node.
 pub(crate) fn redeem(tx: &mut Tx, token: &str) -> Result<Option<Arc<Node>>, StoreError> {
     let digest = sha256(token.as_bytes());
     for stored in tx.find_records(Query::<ReplacedKeys>::all())? {

@@ -27,8 +27,8 @@ use crate::api::types::{ContainerSpec, Node, Task, TaskState};
 use crate::services::model::tasks::failures::has_succeeded;
 use crate::storage::{By, Query, Source, StoreError, Tx};
 
-/// Maximum number of placeholders, and of missing tasks, that are stored for a node. It keeps the
-/// node's record below 600 KiB.
+/// Maximum number of tasks that a node's restore record lists as unknown to the backup, and also as
+/// missing from the node. It keeps the record below 600 KiB.
 pub(crate) const TASKS_PER_NODE_MAX: usize = 4096;
 
 /// The warning for a client whose change has to wait.
@@ -43,7 +43,7 @@ impl RestorePhase {
 }
 
 impl RestoredNode {
-    /// Counts the placeholders that have not ended.
+    /// Counts the node's tasks that the restored backup lacks, and that have not ended.
     pub fn running_count(&self) -> usize {
         let placeholders = self.placeholders.values();
         placeholders.filter(|it| !it.has_ended).count()
@@ -64,7 +64,8 @@ impl RestoredNode {
         self.was_turned_away && !self.has_reported
     }
 
-    /// Returns the tasks that make the node stop its placeholders, but keep their containers.
+    /// Builds a stub task for each of the node's containers that the restored backup lacks. The
+    /// stub makes the node stop the container without deleting it.
     pub(crate) fn placeholder_tasks(&self) -> impl Iterator<Item = Task> {
         self.placeholders.iter().map(|(id, it)| {
             let mut task = Task {
@@ -120,20 +121,22 @@ pub(crate) fn hold(tx: &mut Tx, backup_unix_seconds: i64) -> Result<(), StoreErr
     tx.put_record(&restore, ())
 }
 
-/// Returns the time that was given to [`hold`], if any.
+/// Returns the time of the restored backup, if the manager took it from Docker's swarm directory by
+/// itself.
 fn archive_time(source: &impl Source) -> Result<Option<i64>, StoreError> {
     Ok(source
         .record_or_default::<StoredRestore>(())?
         .archive_unix_seconds)
 }
 
-/// Returns true if a restore has a say in the node's assignments. If not, it never will again.
+/// Returns true if an unfinished restore may restrict or add to the tasks that are sent to this
+/// node. Once false, the result stays false.
 pub(crate) fn concerns(source: &impl Source, node_id: &str) -> Result<bool, StoreError> {
     let node = source.get_record::<RestoredNode>(node_id)?;
     Ok(node.is_some() || phase(source)? != RestorePhase::Running)
 }
 
-/// Returns the records of all nodes. That of a removed node stays, since a removal can be undone.
+/// Returns each node's restore record. That of a removed node stays, since a removal can be undone.
 pub(crate) fn nodes(source: &impl Source) -> Result<Vec<RestoredNode>, StoreError> {
     let stored = source.find_records(Query::<RestoredNode>::all())?;
     Ok(stored.into_iter().map(|it| it.record).collect())
@@ -157,7 +160,8 @@ pub(crate) fn record_unknown_node(
     tx.put_record(&node, node_id)
 }
 
-/// Changes a node's record, if it has one, and deletes the record once it has no more use.
+/// Changes a node's restore record, if it has one. Deletes the record once the cluster has resumed
+/// and the node has caught up.
 pub(crate) fn edit_node(
     tx: &mut Tx,
     node_id: &str,
@@ -178,19 +182,21 @@ pub(crate) fn edit_node(
     }
 }
 
-/// The assignments that a node may get.
+/// The restriction on which tasks are sent to a node after the restore of a backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Gate {
-    /// None, not even an empty set.
+    /// The node is sent no task list at all, since an empty one would delete its containers.
     Closed,
-    /// Only those that start no container, because a placeholder may hold its volume or address.
+    /// The node is sent only tasks that start no container, because a container that the backup
+    /// lacks may still be using the same volume or address.
     StopsOnly,
     #[default]
     Open,
 }
 
 impl Gate {
-    /// Returns the gate of a node. `node` is its record, if it has one.
+    /// Decides which tasks a node may be sent in this phase of a restore. `node` is the node's
+    /// restore record, if it has one.
     pub(crate) fn of(phase: RestorePhase, node: Option<&RestoredNode>) -> Gate {
         if phase.is_paused() || node.is_some_and(|node| !node.has_reported) {
             Gate::Closed
@@ -240,9 +246,9 @@ pub(crate) fn awaits_a_node(source: &impl Source) -> Result<bool, StoreError> {
 /// The tasks that a node has listed in one session.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Inventory {
-    /// The IDs of those that the store has on this node.
+    /// The IDs of the reported tasks that the store also has on this node.
     pub known: BTreeSet<String>,
-    /// The others, by ID.
+    /// The reported tasks that the store does not have on this node, by ID.
     pub unknown: BTreeMap<String, Placeholder>,
     pub is_truncated: bool,
     /// Whether the node has received the network keys.
@@ -250,7 +256,7 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// Adds a complete inventory to the node's record.
+    /// Saves in the node's restore record how its complete list of tasks differs from the store.
     pub(crate) fn store(&self, tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
         let phase = phase(&*tx)?;
         let mut missing = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;

@@ -21,13 +21,13 @@ use crate::storage::{By, ReadTx, StoreError};
 const CANDIDATES_MAX: usize = 5;
 
 impl RestoreReport {
-    /// Yields the placeholders of all nodes, with their task IDs.
+    /// Yields the tasks that nodes have reported but the restored backup lacks, with their IDs.
     pub fn placeholders(&self) -> impl Iterator<Item = (&String, &Placeholder)> {
         let states = self.nodes.iter().flat_map(|node| &node.state);
         states.flat_map(|state| &state.placeholders)
     }
 
-    /// Reads the phase and the nodes, but not the tasks.
+    /// Builds the cheap part of the report on a restore: its phase and the state of the nodes.
     pub(crate) fn read_nodes(view: &ReadTx, homes: &Homes) -> Result<RestoreReport, StoreError> {
         let mut report = RestoreReport::default();
         report.set_phase(super::phase(view)?);
@@ -52,6 +52,7 @@ impl RestoreReport {
                 report.unknown_hosts.extend(state.unknown_host.clone());
             }
 
+            // List the nodes that have yet to report, or that have tasks which the backup lacks.
             if let Some(node) = view.get::<Node>(&state.node_id)?
                 && (!state.has_reported || !state.placeholders.is_empty())
             {
@@ -69,7 +70,7 @@ impl RestoreReport {
         Ok(report)
     }
 
-    /// Reads the whole report. During the pause, that takes a scan of the tasks.
+    /// Builds the full report on a restore. While the cluster is paused, that scans all tasks.
     pub(crate) fn read(view: &ReadTx) -> Result<RestoreReport, StoreError> {
         let homes = Homes::read(view)?;
         let mut report = RestoreReport::read_nodes(view, &homes)?;
@@ -152,7 +153,7 @@ pub(crate) fn differs(view: &ReadTx) -> Result<bool, StoreError> {
     Ok(!report.gone.is_empty() || report.starts.iter().any(|it| !it.is_stopped))
 }
 
-/// Counts the tasks that are gone, by service and node.
+/// Counts the backup's tasks that should run but no longer do, by service and node.
 fn gone_tasks(view: &ReadTx) -> Result<Vec<GoneTasks>, StoreError> {
     let mut gone: BTreeMap<(String, String), GoneTasks> = BTreeMap::new();
     for state in super::nodes(view)?.iter().filter(|it| it.has_reported) {

@@ -56,7 +56,7 @@ pub(crate) struct Awaited {
     /// The names or IDs of the services to watch. The wait can end when such a service changes, or
     /// when one of its tasks begins to run or finishes.
     pub watched: BTreeSet<String>,
-    /// The time after which the wait may end without such an event.
+    /// The time after which to check the dependency again, even if no watch event arrives.
     pub changes_in: Option<Duration>,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct Readiness {
     /// The time at which the leader loaded its state, if this is the leader's view.
     loaded_at: Option<Timestamp>,
     by_dependent: Mutex<HashMap<String, Option<Awaited>>>,
-    /// The results of [`Readiness::is_stuck`], by the name of the dependency.
+    /// A cache of whether a dependency has no task on its way to running, by the dependency's name.
     stuck: Mutex<HashMap<String, bool>>,
 }
 
@@ -151,6 +151,7 @@ impl Readiness {
             return Ok(None);
         }
 
+        // Look up the dependencies once per service, and reuse the result for its other tasks.
         let mut by_dependent = self.by_dependent.lock();
         if !by_dependent.contains_key(&task.service_id) {
             let mut found = awaited(source, service, task, self)?;
@@ -185,6 +186,7 @@ impl Readiness {
             return Ok(true);
         };
 
+        // Look for one task of the dependency that runs, or that nothing keeps from starting.
         let may_become_ready = source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
             let is_lost = source
                 .get::<Node>(&task.node_id)?
@@ -371,6 +373,8 @@ fn ready_in(
         return Ok(None);
     }
 
+    // Find the task that will count as ready soonest. A finished one-off command already does, if
+    // it is the last task of its replica.
     let mut least: Option<Duration> = None;
     source.any::<Task>(By::ServiceId(service.id.clone()), |task| {
         let slot = || SlotKey::of(&task, service).tasks(source);

@@ -11,8 +11,9 @@ pub(crate) fn is_fallback(task: &Task) -> bool {
     TaskFacts::origin(task) == Origin::EarlierSpec
 }
 
-/// Returns true for a fallback that was created to restart an ended task. An update treats such a
-/// fallback as running even before it has started, or else would stop it at once as outdated.
+/// Returns true for a live task that restarts an ended task with an earlier revision's spec. An
+/// update treats it as running even before it has started, or else would stop it at once as
+/// outdated.
 pub(crate) fn is_restarted_fallback(task: &Task) -> bool {
     is_fallback(task)
         && task::is_runnable(task)
@@ -20,9 +21,9 @@ pub(crate) fn is_restarted_fallback(task: &Task) -> bool {
         && Succession::of(task).is_none()
 }
 
-/// Returns the part of the service's `allocated` endpoint that applies to a task. A fallback gets
-/// no port that only the new spec publishes: the same update may have added the password that
-/// protects that port.
+/// Returns the part of the service's `allocated` endpoint that applies to a task. A task that was
+/// restarted with an earlier spec gets no port that only the new spec publishes: the same update
+/// may have added the password that protects that port.
 pub(crate) fn endpoint_of(task: &Task, allocated: Endpoint) -> Endpoint {
     if !is_fallback(task) || task.endpoint().spec == allocated.spec {
         return allocated;

@@ -74,7 +74,8 @@ impl RevisionHealth {
             )?);
         }
 
-        // A slot that has passed once no longer counts towards the failure ratio.
+        // A replica that has once outlasted the monitor period or succeeded no longer counts
+        // towards the update's failure ratio.
         let failed_slots = slots
             .iter()
             .filter(|slot| slot.has_failed && !slot.has_passed)
@@ -163,7 +164,8 @@ impl SlotHealth {
             }
 
             if task::is_serving(task) {
-                // Settling goes by the last status, even if the node has yet to reconnect.
+                // The short minimum uptime is judged by the task's last status, even if its node
+                // has yet to reconnect.
                 slot.has_settled |= task::time_in_state(task, now) >= SETTLING_TIME;
 
                 let run = known_run(task, node, now);

@@ -14,8 +14,8 @@ use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{Source as _, StoreError, Tx};
 
-/// Returns the hold for a new `spec`, or `None` if no release command has to run. `old` is the
-/// service that is being updated, if any.
+/// Returns the number of the release command run for which the rollout of a new `spec` must wait,
+/// or `None` if no command has to run. `old` is the service that is being updated, if any.
 pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Option<u64> {
     command(spec)?;
 
@@ -39,7 +39,8 @@ pub(super) fn stays_paused(service: &Service, change: ChangeKind, new_hold: Opti
     keeps_hold && phase.is_paused() && matches!(change, ChangeKind::Stop | ChangeKind::Scale)
 }
 
-/// Remembers the hold of the service's spec, which is about to become the previous one.
+/// Records whether the spec that is about to become the previous one still awaits its release
+/// command, so that a rollback to it waits too.
 pub(super) fn keep_for_rollback(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     if command(service.spec()).is_none() {
         return Ok(());
@@ -47,8 +48,9 @@ pub(super) fn keep_for_rollback(tx: &mut Tx, service: &Service) -> Result<(), St
     set_previous(tx, service, Workload::of(service).hold)
 }
 
-/// Swaps the holds of the current and the previous spec after a rollback. `before` is the service
-/// before that rollback.
+/// Makes a rolled-back service wait for the restored spec's release command, if that never
+/// succeeded, and records whether the spec it left was waiting. `before` is the service before the
+/// rollback.
 pub(crate) fn follow_rollback(
     tx: &mut Tx,
     before: &Service,
@@ -59,8 +61,8 @@ pub(crate) fn follow_rollback(
     keep_for_rollback(tx, before)
 }
 
-/// Removes the hold `lifted`, whose release command has succeeded, from the service's current or
-/// previous spec.
+/// Unblocks the service's current or previous spec that was waiting for the release command run
+/// `lifted`, which has succeeded.
 pub(crate) fn lift(
     tx: &mut Tx,
     service: &Service,

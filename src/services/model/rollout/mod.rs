@@ -77,6 +77,8 @@ pub(crate) fn replace_spec(
         let is_unfinished = old_state.is_unconfirmed() || old.phase.is_unfinished_update();
         status::reset(service, is_unfinished, now);
 
+        // The old spec becomes the rollback target, unless it is unproven and there is an earlier
+        // one.
         if !old_state.is_unconfirmed() || service.previous_spec.is_none() {
             hold::keep_for_rollback(tx, service)?;
             service.previous_spec = service.spec.take();
@@ -104,6 +106,7 @@ pub(crate) fn replace_spec(
         status::set_succeeded(service, now);
     }
 
+    // Record whether the new revision is already known to work.
     let state = if is_repeated {
         old_state
     } else {
@@ -141,7 +144,8 @@ fn judge_outgoing_spec(
     Ok(recorded.max(health.state))
 }
 
-/// Returns the initial state of the revision that an update has just given to `service`.
+/// Decides whether the revision that an update has just given to `service` starts out as known to
+/// work, as possibly having run, or as untried.
 fn judge_incoming_spec(
     service: &Service,
     change: ChangeKind,
@@ -230,6 +234,7 @@ pub(crate) fn write_status(
     let has_failed = matches!(change, StatusChange::Complete { has_failed, .. } if *has_failed);
     records::append(tx, before, &service, has_failed, failed_task, now)?;
 
+    // A rollback may have to wait for the release command of the spec that it restores.
     if is_rolling_back(&service) {
         hold::follow_rollback(tx, before, &mut service, now)?;
     }

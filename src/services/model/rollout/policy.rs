@@ -88,7 +88,7 @@ pub(crate) fn changes_resolution_mode(service: &Service) -> bool {
         && (Phase::of(service) == Phase::Pending || is_in_progress(service))
 }
 
-/// Returns the monitor period as it is configured, whereas [`Policy::monitor`] covers the delay too.
+/// Returns the update's monitor period, without extending it to cover the delay between replicas.
 pub(crate) fn configured_monitor(service: &Service) -> Duration {
     let period = config(service).monitor.unwrap_or(defaults::UPDATE_MONITOR);
     time::to_std_or_zero(Some(&period)).max(SETTLING_TIME)
@@ -119,7 +119,8 @@ pub(crate) fn is_paused(service: &Service) -> bool {
     Phase::of(service).is_paused()
 }
 
-/// Returns true if no further task may be replaced.
+/// Returns true if a rollout may replace no further task, as when it is paused, awaits its release
+/// command, or the service is stopped.
 pub(crate) fn blocks_replacement(service: &Service) -> bool {
     let Workload { goal, phase, .. } = Workload::of(service);
     goal != Goal::Run || phase.is_paused()

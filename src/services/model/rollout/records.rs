@@ -95,7 +95,7 @@ pub(crate) fn failure_cause(task: &Task) -> String {
     }
 }
 
-/// Returns a service's record, which is empty if it is missing or unreadable.
+/// Returns a service's stored update history, which is empty if it is missing or unreadable.
 pub(crate) fn get(source: &impl Source, service_id: &str) -> Result<StoredUpdates, StoreError> {
     source.record_or_default(service_id)
 }
@@ -124,7 +124,8 @@ fn new_record(before: &Service, after: &Service, has_failed: bool, now: Timestam
     }
 }
 
-/// Returns the hold of the service's previous spec, if that spec's release command never succeeded.
+/// If the release command of the service's previous spec never succeeded, returns the number of the
+/// run for which that spec waits.
 pub(super) fn previous_hold(
     source: &impl Source,
     service: &Service,
@@ -143,7 +144,8 @@ pub(crate) fn bar_earlier_specs(tx: &mut Tx, service: &Service) -> Result<(), St
     tx.put_record(&stored, &service.id)
 }
 
-/// Returns true if [`bar_earlier_specs`] covers the spec with this version.
+/// Returns true if restarts and automatic rollbacks must not use the spec with this version,
+/// because it has been superseded since the restore of a backup.
 pub(crate) fn is_barred(
     source: &impl Source,
     service_id: &str,

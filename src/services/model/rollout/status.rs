@@ -40,7 +40,7 @@ pub(crate) enum StatusChange {
         /// Whether a task was seen to outlast the monitor period, and the failure ratio was kept.
         is_confirmed: bool,
     },
-    /// Stop and wait for the user, because this task failed.
+    /// Pause the update until a user acts, because this task failed.
     Pause {
         task_id: String,
     },
@@ -196,8 +196,8 @@ pub(super) fn add_detail(service: &mut Service, detail: &str) {
     service.update_status.get_or_insert_default().message += &format!("; {detail}");
 }
 
-/// Sets or clears the hold of the service's spec. Setting it also resumes a paused update, which
-/// retries a failed release command.
+/// Makes the rollout wait for the release command run `hold`, or for none. Setting a run also
+/// resumes a paused update, which retries a failed release command.
 pub(crate) fn set_hold(service: &mut Service, hold: Option<u64>, now: Timestamp) {
     if !task::is_job(service) {
         service.job_status = hold.map(|index| job_status(index, None));
@@ -208,7 +208,7 @@ pub(crate) fn set_hold(service: &mut Service, hold: Option<u64>, now: Timestamp)
     }
 }
 
-/// Removes the hold, and leaves the phase as it is.
+/// Removes the mark that the service awaits its release command, and keeps its update status.
 pub(super) fn clear_hold(service: &mut Service) {
     if !task::is_job(service) {
         service.job_status = None;
@@ -244,8 +244,8 @@ pub(crate) fn show_if_stopped(service: &mut Service) {
     }
 }
 
-/// Removes the statuses that Docker would not have. A hold is stored in `job_status`, so clients
-/// would mistake a held service for a job.
+/// Hides from clients the statuses that Docker would not have. The wait for a release command is
+/// stored in `job_status`, so clients would mistake such a service for a job.
 pub(super) fn show_as_docker(service: &mut Service) {
     clear_hold(service);
     if Phase::of(service) == Phase::Unchanged {

@@ -105,8 +105,8 @@ pub(crate) fn of(
         NewTaskReason::Restart(old, _) | NewTaskReason::Successor(old) => Some(old),
     };
 
-    // Keep the slot on an earlier revision if a rule calls for that, and the revision can still
-    // run.
+    // Keep the replica on an earlier revision if the new one is untried or awaits its release
+    // command, provided that the earlier revision can still run.
     if let Some(old) = old
         && let Some(earlier) = last_good_for(source, service, old, reason)?
             .or_else(|| kept_while_held(service, old, reason))

@@ -25,7 +25,7 @@ impl Guarded for Task {
     type Owner = Executor;
 }
 
-/// The result of a step.
+/// The result of one reconciliation step of a replica.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     /// Whether a task has changed, so that another step may be possible.
@@ -37,7 +37,7 @@ pub(crate) struct Outcome {
     pub waits: Vec<Waiting>,
 }
 
-/// Takes the next step of a slot that was read in this transaction.
+/// Decides and applies the next changes to a replica's tasks, which were read in this transaction.
 pub(crate) fn advance(tx: &mut Tx, slot: &Slot, input: &Input) -> Result<Outcome, StoreError> {
     let mut outcome = Outcome::default();
     match next(&*tx, slot, input)? {
@@ -51,7 +51,8 @@ pub(crate) fn advance(tx: &mut Tx, slot: &Slot, input: &Input) -> Result<Outcome
     Ok(outcome)
 }
 
-/// Takes the next step in the slot of the task with this ID, unless it or its service is gone.
+/// Runs one reconciliation step for the replica of this task, unless the task or its service is
+/// gone.
 pub(crate) fn advance_task(tx: &mut Tx, id: &str, input: &Input) -> Result<Outcome, StoreError> {
     if let Some(task) = tx.get::<Task>(id)?
         && let Some(slot) = Slot::of(&*tx, &task)?

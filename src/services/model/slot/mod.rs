@@ -126,7 +126,7 @@ pub(crate) use executor::{StopCause, advance, advance_task, start_attachment, st
 pub(crate) use next::next;
 pub(crate) use replace::{Replacement, is_outdated};
 
-/// A slot as it is stored.
+/// One replica as it is stored: its service and all its tasks.
 pub(crate) struct Slot {
     pub service: Arc<Service>,
     pub key: SlotKey,
@@ -168,7 +168,7 @@ impl Slot {
     }
 }
 
-/// The state of a task, as its desired and observed states and its facts give it together.
+/// The lifecycle state of a task, derived from its desired state, observed state and labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     /// A successor that gets no address and no node while it waits for dependencies or the budget,
@@ -177,15 +177,16 @@ enum State {
     Deferred,
     /// The desired state is READY: its node creates the container, but does not start it.
     Prepared,
-    /// Told to start, and not running yet.
+    /// The task was told to start, and is not running yet.
     Starting,
-    /// Running, and not told to stop.
+    /// The task is running, and was not told to stop.
     Serving,
-    /// Exited, failed or rejected, and not told to stop.
+    /// The task has exited, failed or been rejected, and was not told to stop.
     Ended,
-    /// Told to stop. It may run on until its node reports the end.
+    /// The task was told to stop. It may run on until its node reports the end.
     Stopped,
-    /// Stopped with its service. It keeps the slot for the next start, whatever the history limit.
+    /// The task was stopped together with its service. It is kept whatever the history limit, so
+    /// that the same replica number returns when the service is started.
     Suspended,
 }
 
@@ -213,12 +214,12 @@ impl State {
     }
 }
 
-/// The inputs of a decision that are not in the store.
+/// The inputs for reconciling a replica that do not come from the store.
 #[derive(Clone, Copy)]
 pub(crate) struct Input<'a> {
     pub now: Timestamp,
     pub request: Request<'a>,
-    /// The ID of a task that the caller has seen running for the settling time.
+    /// The ID of a new task that the caller has seen running for long enough to replace an old one.
     pub settled_id: Option<&'a str>,
     /// The readiness of other services. If this is `None`, no task that has dependencies starts.
     pub readiness: Option<&'a Readiness>,
@@ -288,12 +289,13 @@ impl Request<'_> {
     }
 }
 
-/// The next step of a slot.
+/// The decision of one reconciliation of a replica: changes to make, or reasons to wait.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// Make these changes, in this order and in one transaction.
     Change(Vec<Change>),
-    /// Nothing can be done now. The list is empty if the slot is at rest.
+    /// Nothing can be done until these waits end. The list is empty if no task of the replica
+    /// waits.
     Wait(Vec<Waiting>),
 }
 
@@ -310,13 +312,14 @@ impl Step {
     }
 }
 
-/// A write that is part of a step.
+/// One write to a task or its service that reconciling a replica calls for.
 #[derive(Debug)]
 pub(crate) enum Change {
     Create(Box<Task>),
-    /// Let a deferred task get an address and a node.
+    /// Let a task that was kept from allocation and scheduling get an address and a node.
     Admit(Arc<Task>),
-    /// Mark an old task as a fallback, so that the update keeps it although it is not running yet.
+    /// Mark an old task as having the last spec known to work, so that the update keeps the task
+    /// although it is not running yet.
     Keep(Arc<Task>),
     /// Replace the link from a successor to its predecessor.
     Link(Arc<Task>, Box<Succession<'static>>),
@@ -352,7 +355,8 @@ pub(crate) enum Disruption {
 #[derive(Debug)]
 pub(crate) struct Waiting {
     pub task_id: String,
-    /// `None` if no rule holds the task back: it is up to the allocator, the scheduler or its node.
+    /// The reason for the wait, or `None` if the task only waits for the allocator, the scheduler
+    /// or its node to make progress.
     pub cause: Option<Cause>,
     pub wake: Wake,
 }
@@ -361,9 +365,11 @@ pub(crate) struct Waiting {
 #[derive(Debug, Clone)]
 pub(crate) enum Wake {
     After(Duration),
-    /// After the settling time, with the task as [`Input::settled_id`].
+    /// Reconcile again once the new task has stayed running for long enough to replace the old one,
+    /// and pass its ID as [`Input::settled_id`].
     Settled,
-    /// When a task, node or service with one of these IDs or names changes, or after the timeout.
+    /// Reconcile again when a task, node or service with one of these IDs or names changes, or
+    /// after the timeout.
     OnChange(Vec<String>, Option<Duration>),
 }
 
@@ -375,5 +381,5 @@ impl Wake {
     }
 }
 
-/// The changes that a rule calls for. There are none if the rule does not apply.
+/// The writes that one reconciliation rule calls for. There are none if the rule does not apply.
 type Changes = Result<Vec<Change>, StoreError>;

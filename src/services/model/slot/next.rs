@@ -1,4 +1,5 @@
-//! The order of the rules. The [parent module](super) explains them.
+//! The order in which the rules for starting, stopping and replacing a replica's tasks are tried.
+//! The [parent module](super) explains each rule.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::storage::{Source, StoreError};
 /// can free the budget.
 const BUDGET_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the next step of a slot, and changes nothing.
+/// Decides which changes a replica's tasks need next, or what they wait for. Writes nothing.
 pub(crate) fn next(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, StoreError> {
     match propose(source, slot, input)? {
         Step::Change(changes) => {
@@ -53,6 +54,8 @@ fn keep_budget(
         return Ok(Step::Change(changes));
     };
 
+    // The budget is used up. Only changes that do not endanger the running task may go ahead,
+    // unless that task is lost anyway.
     defer_successors(&mut changes);
     let needs_budget = changes.iter().any(|change| uses_budget(change, old));
     if !needs_budget || is_lost(source, slot, old)? {
@@ -80,7 +83,8 @@ fn keep_budget(
     Ok(Step::Wait(waits.collect()))
 }
 
-/// Defers each new successor, so that it takes no address and no room from its predecessor.
+/// Keeps each new replacement task from allocation and scheduling, so that it takes no address and
+/// no node capacity from the task that it replaces.
 fn defer_successors(changes: &mut [Change]) {
     for change in changes {
         if let Change::Create(new) = change
@@ -91,8 +95,8 @@ fn defer_successors(changes: &mut [Change]) {
     }
 }
 
-/// Returns true if a change stops the `serving` task voluntarily, or admits a task that may need
-/// its place.
+/// Returns true if a change needs disruption budget: it stops the `serving` task voluntarily, or
+/// lets a replacement be scheduled that may need that task's resources.
 fn uses_budget(change: &Change, serving: &Task) -> bool {
     match change {
         Change::Stop(task, _, Disruption::Voluntary) => task.id == serving.id,
@@ -110,7 +114,8 @@ fn is_lost(source: &impl Source, slot: &Slot, task: &Task) -> Result<bool, Store
     Ok(drain::in_progress(source, &task.node_id)?.is_none())
 }
 
-/// Returns the step of the first rule that calls for a change, or else all waits.
+/// Tries a replica's reconciliation rules in order. Returns the changes of the first rule that
+/// calls for any, or else what each task waits for.
 fn propose(source: &impl Source, slot: &Slot, input: &Input) -> Result<Step, StoreError> {
     let changes = match Workload::of(&slot.service).goal {
         Goal::Stopped => suspend(slot),
@@ -160,7 +165,8 @@ fn suspend(slot: &Slot) -> Vec<Change> {
     changes
 }
 
-/// Returns the changes for the caller's request, if the slot still allows them (rule 2).
+/// Returns the changes that carry out a controller's request, such as to update this replica, if
+/// the replica's current tasks still allow it (rule 2).
 fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
     let for_task = |id: &str, rule: &dyn Fn(&Arc<Task>) -> Changes| {
         let task = slot.runnable().find(|task| task.id == id);
@@ -196,14 +202,15 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
     }
 }
 
-/// Applies rules 3 to 9 to a runnable task.
+/// Decides whether one task that has not been told to stop should wait, restart, start or take over
+/// from an old task (rules 3 to 9).
 fn next_for_task(
     source: &impl Source,
     slot: &Slot,
     task: &Arc<Task>,
     input: &Input,
 ) -> Result<Step, StoreError> {
-    // Rule 3: the restart delay.
+    // Rule 3: wait out the restart delay, unless the task must be replaced at once.
     let left = delay::left(source, &slot.key, task, input.now)?;
     let need = restart::need(source, slot, task)?;
     if !left.is_zero() && need != restart::Need::AtOnce {
@@ -252,8 +259,8 @@ fn next_for_task(
         return Ok(wait);
     }
 
-    // Rule 6: wait for dependencies. A deferred task stays deferred only while its predecessor can
-    // keep serving.
+    // Rule 6: wait for the services that this one depends on. That keeps a task from being
+    // scheduled only while the task that it replaces can keep serving.
     let state = State::of(task);
     if let State::Deferred | State::Prepared = state
         && let Some(wait) = start::precondition(source, slot, task, replacement.as_ref(), input)?

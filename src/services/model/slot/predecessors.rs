@@ -41,8 +41,8 @@ use crate::storage::{By, Source, StoreError};
 /// only the task's own slot is, so that deploying it again takes linear time.
 const SEARCHED_TASKS_MAX: u64 = 64;
 
-/// Returns a step in which `task` waits for the `awaited` tasks. The reported cause is an awaited
-/// task that is stopping. If none is stopping, `task` itself must make progress first.
+/// Builds the decision that `task` must wait for the `awaited` tasks. The reason shown to users is
+/// an awaited task that is stopping. If none is stopping, `task` itself must make progress first.
 pub(super) fn wait(
     source: &impl Source,
     task: &Task,
@@ -89,7 +89,8 @@ pub(super) fn awaited(
         awaited.clear();
     }
 
-    // Start-first never allows an overlap with a writer outside the slot.
+    // Even with start-first, wait for the tasks of removed services or replicas that write to the
+    // same data.
     for other in retired_writers(source, service, task)? {
         if may_run_beside(source, &other, task)? {
             awaited.push(other);
@@ -151,8 +152,8 @@ fn may_run_beside(
     })
 }
 
-/// Returns the predecessors of `task` outside its slot. These are the tasks of removed services and,
-/// after a scale-down to one replica, those of the slots that were given up.
+/// Returns the tasks of removed services that write to the same data as `task`, and so must stop
+/// first. After a scale-down to one replica, that includes the tasks of the removed replicas.
 fn retired_writers(
     source: &impl Source,
     service: &Service,
@@ -175,6 +176,7 @@ fn retired_writers(
             continue;
         }
 
+        // To bound the cost, search a large service only for the same replica.
         let service_id = service_id.to_owned();
         let mut others = if counts.total() <= SEARCHED_TASKS_MAX {
             source.find::<Task>(By::ServiceId(service_id))?

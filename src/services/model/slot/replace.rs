@@ -61,7 +61,8 @@ pub(super) fn begin(
     Ok(create(service, old, new))
 }
 
-/// Returns the changes that store `new`, which follows `old`.
+/// Returns the writes that create `new` as the replacement of `old`. They also mark the service as
+/// updating, if `new` is the first use of its spec.
 pub(super) fn create(service: &Service, old: &Task, new: Task) -> Vec<Change> {
     let mut changes = Vec::new();
     if rollout::begins_by_replacing(service, old) {
@@ -147,7 +148,7 @@ pub(super) fn inherit_run(new: &mut Task, old: &Task, service: &Service, now: Ti
     }
 }
 
-/// A replacement whose old task has not been told to stop.
+/// A pair of an old task, which has not been told to stop, and the new task that is to replace it.
 pub(crate) struct Replacement<'a> {
     slot: &'a Slot,
     pub old: &'a Arc<Task>,
@@ -161,7 +162,7 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl<'a> Replacement<'a> {
-    /// Returns the replacement in which `new`, a runnable task, is the successor.
+    /// Pairs the live task `new` with the old task that it is to replace, if there is one.
     pub(crate) fn of(
         source: &impl Source,
         slot: &'a Slot,
@@ -537,7 +538,8 @@ fn stop_reason(
     })
 }
 
-/// Like [`rollout::is_outdated`], but looks up the node if the answer depends on it.
+/// Returns true if an update must replace the task. Reads its node only if the answer depends on
+/// it.
 pub(crate) fn is_outdated(
     source: &impl Source,
     service: &Service,

@@ -223,8 +223,8 @@ pub(super) fn restart(
 ) -> Changes {
     let service = &*slot.service;
 
-    // Rule 4b: move before stopping. If `old` is itself the successor of a task that still runs, it
-    // is not worth moving.
+    // Rule 4b: during a drain, create the replacement before stopping the task. If `old` is itself
+    // the replacement of a task that still runs, it is not worth moving.
     if drain::spares(source, old)? && Replacement::of(source, slot, old)?.is_none() {
         // A global task cannot move, and a slot with a second task is already being replaced.
         if task::is_global(service) || slot.runnable().count() > 1 {
@@ -242,7 +242,8 @@ pub(super) fn restart(
         return Ok(vec![Change::Remove(old.clone(), StopReason::NextIteration)]);
     }
 
-    // Rule 4a: restart by policy. Rules 4d and 4e choose the new task's spec and preferred node.
+    // Rule 4a: stop the task, and create a new one if the restart policy allows. Rules 4d and 4e
+    // choose the new task's spec and preferred node.
     let reason = if is_revoked(source, slot, old)? {
         StopReason::Update
     } else {
@@ -257,7 +258,8 @@ pub(super) fn restart(
         changes.extend(create_restart(source, slot, old, factory)?);
     }
 
-    // Rule 4c: give up a failed move.
+    // Rule 4c: if the failed task was to replace one on a drained node, that one may have to stop
+    // without a replacement.
     if is_own_failure(old) {
         changes.extend(give_up_failed_move(source, slot, old, factory)?);
     }
@@ -339,6 +341,7 @@ fn create_restart(source: &impl Source, slot: &Slot, old: &Task, factory: &TaskF
         changes.push(Change::UseAttempt);
     }
 
+    // A prepared replacement of the ended task may now have to replace the restarted task instead.
     let links: Vec<Change> = slot
         .runnable()
         .filter_map(|task| relink(task, old, &new))
@@ -445,13 +448,13 @@ fn build_restart(
     factory: &TaskFactory,
 ) -> Result<Option<Task>, StoreError> {
     let service = &*slot.service;
-    // Decide on the slot as it will be after the stop.
+    // Base the decision on the replica's tasks as they will be once `old` is told to stop.
     let mut tasks = slot.tasks.clone();
     for task in tasks.iter_mut().filter(|task| task.id == old.id) {
         Arc::make_mut(task).desired_state = SHUTDOWN;
     }
 
-    // Rule 4d: keep the last good spec.
+    // Rule 4d: restart with the last spec known to work, while the new spec is untried.
     let target = target::of(source, service, NewTaskReason::Restart(old, &tasks))?;
     let keeps_spec = target.keeps_spec_of(old);
     // The successor of an update in progress may never start, so it does not fill the slot.
@@ -489,7 +492,7 @@ fn build_restart(
         }
         succession.record(&mut new);
     } else if let Some(id) = node_to_return_to(slot, old) {
-        // Rule 4e: return after a rejection.
+        // Rule 4e: after a node has rejected the task, prefer the replica's previous node.
         TaskFacts::edit(&mut new, |facts| facts.preferred_nodes = Some(id.into()));
     }
 

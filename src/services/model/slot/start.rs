@@ -40,7 +40,8 @@ pub(super) fn awaited_volume(
     Ok(Some(Step::wait(task, Some(cause), wake)))
 }
 
-/// Defers each new task that mounts an awaited volume, so that it gets no node.
+/// Keeps each new task from being scheduled if, after a restore, its volume is not yet known to
+/// have its data.
 pub(super) fn defer_for_volumes(source: &impl Source, mut changes: Vec<Change>) -> Changes {
     for change in &mut changes {
         if let Change::Create(task) = change
@@ -156,6 +157,7 @@ pub(super) fn fill(
         return Ok(Vec::new());
     };
 
+    // A task that has anything to wait for is only prepared now, and is started later.
     if task.desired_state == READY
         || awaited_volume(source, &task)?.is_some()
         || precondition(source, slot, &task, None, input)?.is_some()

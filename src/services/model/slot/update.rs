@@ -23,7 +23,7 @@ use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::workload::{Phase, started_at};
 use crate::storage::{Source, StoreError};
 
-/// The runnable tasks of a slot, as an update sees them.
+/// A replica's live tasks, split into the best up-to-date task and all others.
 pub(crate) struct Candidates {
     /// The task that is closest to running among those that have the service's spec.
     pub best: Option<Arc<Task>>,

@@ -33,7 +33,7 @@ const SERVER_RUN_MIN: Duration = Duration::from_secs(5 * 60);
 pub struct Failures {
     /// Number of failures, at least 1.
     pub count: u64,
-    /// The cause of the last one.
+    /// The error of the most recent failure.
     pub error: String,
 }
 
@@ -62,7 +62,7 @@ impl Failures {
         }
     }
 
-    /// Stores the failures in the facts of a replacement task.
+    /// Stores the failure count and the last error in the labels of a replacement task.
     pub(crate) fn record(self, replacement: &mut Task) {
         TaskFacts::edit(replacement, |facts| {
             facts.failures = Some(self.count);

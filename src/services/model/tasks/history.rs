@@ -28,12 +28,12 @@ pub(crate) struct RestartHistory {
 
 #[derive(Debug, Default)]
 struct SlotRestarts {
-    /// Restarts since the [`generation`] last changed.
+    /// The number of restarts within the current spec version or, for a job, the current run.
     total: u64,
     generation: Option<Version>,
     /// Unix times at which the replacements were created. Only kept for policies with a window.
     restart_times_ns: VecDeque<i128>,
-    /// The [`task::creation_key`] of the last replacement.
+    /// The creation-order sort key of the task that the last restart created.
     last_restart: Option<i128>,
 }
 
@@ -41,17 +41,18 @@ struct SlotRestarts {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RestartRecord {
     pub created: Timestamp,
-    /// See [`task::creation_key`].
+    /// The key that sorts a replica's tasks by creation, even if the clock was set back.
     pub order: Option<i128>,
     pub generation: Version,
     /// The time window within which the restart policy counts restarts, if it has one.
     pub window_ns: Option<i128>,
-    /// See [`is_own_failure`]. Only after such a task does its successor count as a restart.
+    /// Whether the task failed by its own fault. Only then does the next task count as a restart.
     pub is_own_failure: bool,
 }
 
 impl RestartRecord {
-    /// Returns `None` if the task has unlimited restarts or no generation.
+    /// Extracts what is needed to count a task's restarts. Returns `None` if they are unlimited, or
+    /// if the task has neither a spec version nor a job iteration.
     pub(crate) fn of(task: &Task) -> Option<RestartRecord> {
         if task.spec().restart().max_attempts == 0 {
             return None;
@@ -98,8 +99,9 @@ impl RestartHistory {
         condition_allows && (!is_own_failure(task) || self.has_attempts_left(task, key))
     }
 
-    /// Like [`Self::should_restart`], for the `last` task of a slot that has no runnable task. Also
-    /// true if `last` was already granted a restart, but an operator has removed the replacement.
+    /// Returns true if a replica without a live task should get a new one: the restart policy
+    /// allows restarting its `last` task, or already did and an operator has removed the
+    /// replacement.
     pub(crate) fn should_refill(&self, last: &Task, key: &SlotKey) -> bool {
         let entry = self
             .services
@@ -151,7 +153,8 @@ impl RestartHistory {
         }
     }
 
-    /// Rebuilds a slot's history from its tasks of the newest generation.
+    /// Rebuilds a replica's restart count from its stored tasks of the newest spec version or job
+    /// run.
     pub(crate) fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<RestartRecord>) {
         let Some(newest) = tasks.iter().map(|record| record.generation.index).max() else {
             return;
@@ -197,6 +200,7 @@ impl RestartHistory {
         entry.total += 1;
         entry.last_restart = order;
 
+        // Keep only the restart times that still lie within the policy's window.
         let times = &mut entry.restart_times_ns;
         if window_ns.is_some() {
             times.push_back(timestamp_nanos(&time));

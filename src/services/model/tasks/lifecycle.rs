@@ -47,9 +47,9 @@ pub(crate) fn group_by<K: Ord>(
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotKey {
     pub service_id: String,
-    /// 0 for global services and global jobs.
+    /// The replica number, which is 0 for global services and global jobs.
     pub slot: u64,
-    /// Empty for replicated services and replicated jobs.
+    /// The node of a global task. Empty for replicated services and replicated jobs.
     pub node_id: String,
 }
 
@@ -96,7 +96,7 @@ impl Default for IdSource {
 /// The inputs, other than the service, from which new tasks are built.
 #[derive(Debug, Clone)]
 pub struct TaskFactory {
-    /// Supplies the default log driver.
+    /// The cluster object, which supplies the default log driver.
     pub cluster: Option<Arc<Cluster>>,
     pub ids: IdSource,
     pub now: Timestamp,

@@ -1,4 +1,5 @@
-//! The parts of a task's lifecycle from which the rules of a `slot` are built.
+//! Helpers for a task's lifecycle: creation, restart delays and limits, failures and replica
+//! numbers.
 
 pub(crate) mod delay;
 pub(crate) mod eligibility;

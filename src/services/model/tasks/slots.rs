@@ -19,13 +19,14 @@ use crate::storage::{Source, StoreError};
 /// The tasks of a service by slot number.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
-    /// Slots that count as a replica, with their [`occupants`].
+    /// The replica numbers in use, each with its live tasks or else its last task.
     pub occupied: BTreeMap<u64, Vec<Arc<Task>>>,
-    /// Slots that do not count as a replica, with their old tasks.
+    /// The replica numbers that are free for reuse, with their old tasks.
     pub unused: BTreeMap<u64, Vec<Arc<Task>>>,
 }
 
-/// Groups a service's tasks by slot. `keeps_slot` is passed on to [`occupants`].
+/// Groups a service's tasks by replica number. `keeps_slot` decides whether a replica whose last
+/// task has stopped still counts towards the service's scale.
 pub(crate) fn group(tasks: Vec<Arc<Task>>, mut keeps_slot: impl FnMut(&Task) -> bool) -> Slots {
     let mut slots = Slots::default();
     for (slot, tasks) in lifecycle::group_by(tasks, |task| task.slot) {
@@ -106,8 +107,8 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
     ranked.into_iter().map(|(_, slot)| slot).collect()
 }
 
-/// Reorders the result of [`by_keep_priority`] so that slots with local data come first, lowest
-/// number first. Scaling up fills slots in the same order, so the most recently used data returns.
+/// Reorders replicas so that a scale-down keeps those with local data, lowest number first. Scaling
+/// up adds replicas in the same order, so the most recently used data returns.
 pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -> Vec<u64> {
     slots.sort_by_key(|slot| match data.get(slot) {
         Some(SlotData::Home | SlotData::RetiredHome) => *slot,

@@ -45,8 +45,8 @@ impl AwaitedVolume {
     }
 }
 
-/// Returns a new record for each volume that the restored state has on a node. A volume that was
-/// already awaited when the backup was made keeps its record.
+/// Lists the volumes that a restored backup has on a node, as new records that block tasks until
+/// the data is confirmed. Leaves out the volumes that already have such a record.
 pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVolume>, StoreError> {
     let mut services_by_volume = BTreeMap::new();
     view.each_record(Query::<LocalVolume>::all(), |stored| {
@@ -57,8 +57,8 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
         }
     })?;
 
-    // Readers, global services and those with the affinity `none` have no records, but need their
-    // data too.
+    // Also add the volumes that the node's tasks mount. Read-only users, global services and
+    // services without volume affinity record no data location, but need their data too.
     for task in view.find::<Task>(By::NodeId(node_id.to_owned()))? {
         let state = task.status().state();
         if state >= TaskState::Starting
@@ -66,7 +66,8 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
             && let Some(replica) = Replica::of_any_task(&task)
             && let Some(service) = view.get::<Service>(&task.service_id)?
         {
-            // If the volume is recorded, ignore old tasks: their copy may no longer be current.
+            // If the volume's location is recorded, ignore old tasks: the data may have moved to
+            // another node since they ran.
             let is_recorded =
                 !replica.writable.is_empty() && stored::policy(view, &service)?.is_recorded();
             if task::is_runnable(&task) || TaskFacts::is_suspended(&task) || !is_recorded {
@@ -93,7 +94,7 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
     Ok(records.collect())
 }
 
-/// Returns the names of the volumes that are awaited on a node.
+/// Returns the names of a restored node's volumes whose data has yet to be confirmed.
 pub(crate) fn names_on(
     source: &impl Source,
     node_id: &str,
@@ -121,14 +122,16 @@ pub(crate) fn list(
     Ok(volumes)
 }
 
-/// Returns all awaited volumes, each with the name of a service that mounts it now. That name is
-/// empty if there is none, as when the service has been removed since the backup.
+/// Returns all volumes whose data has yet to be confirmed after a restore, each with the name of a
+/// service that mounts it now. That name is empty if there is none, as when the service has been
+/// removed since the backup.
 pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, StoreError> {
     let mut volumes = list(view, Query::all())?;
     if volumes.is_empty() {
         return Ok(volumes);
     }
 
+    // Find the services that mount each volume, according to their specs.
     let mut users_by_volume: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut services_with_slot_volumes = BTreeSet::new();
     view.each::<Service>(By::All, |service| {
@@ -145,7 +148,8 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
         }
     })?;
 
-    // A waiting task shows the volume of its slot, also after its service has been renamed.
+    // Also count the volumes of tasks that wait to start. That finds the user of a per-replica
+    // volume even after its service has been renamed.
     let is_waiting =
         |desired: i32, observed: i32| desired <= task::COMPLETE && observed <= task::READY;
     view.each_task_in_states(is_waiting, |task| {
@@ -223,7 +227,7 @@ fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<boo
     Ok(is_home || node.is_some_and(|node| pin::admits(constraints, &node)))
 }
 
-/// Ends the wait for a volume on a node, if there is one.
+/// Lets tasks mount a volume on a restored node, by deleting the record that blocks them, if any.
 pub(crate) fn end(tx: &mut Tx, node_id: &str, name: &str) -> Result<(), StoreError> {
     tx.delete_record::<AwaitedVolume>((node_id, name))
 }

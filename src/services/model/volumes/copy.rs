@@ -15,7 +15,7 @@ pub(crate) struct DataCopy {
     pub first_task: Option<FirstTask>,
 }
 
-/// The meaning of a copy for the placement of its replica.
+/// The way in which a node's copy of a volume affects where the replica is scheduled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     /// The node on which a replica that is not stateful last ran. The scheduler chooses that node
@@ -23,27 +23,28 @@ pub(crate) enum Role {
     #[default]
     Hint,
     Home,
-    /// A home to which an operator has moved the replica with a constraint, and that is not
-    /// confirmed yet. The operator may have forgotten to copy the data, so a rollback undoes the
-    /// move. The home is confirmed when a task ends there after outlasting the monitor period.
+    /// The node to which an operator has moved the replica with a constraint, while that move is
+    /// unconfirmed. The operator may have forgotten to copy the data, so a rollback undoes the
+    /// move. It is confirmed when a task ends there after outlasting the monitor period.
     TentativeHome,
-    /// A former home that the replica has left without a pin, as under `prefer` when the node was
-    /// down. Doctor reports it.
+    /// Data that the replica has left behind without an operator asking for the move, as under the
+    /// affinity `prefer` when the node was down. Doctor reports it.
     Left,
-    /// A former home that the replica has left because an operator pinned it to another node, or
+    /// Data that the replica has left behind because an operator constrained it to another node, or
     /// replaced the node.
     LeftByPin,
 }
 
-/// The time at which a copy became the current one, earliest first.
+/// The time at which a node's copy of a volume became the one in use. Earlier times sort first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Since {
     /// Version 0.2 recorded the copy, and no task has used it since.
     #[default]
     Retired,
-    /// The copy was already in use when it was first recorded. It counts as older than every pin.
+    /// The volume was already in use on the node when that was first recorded. This counts as
+    /// earlier than any constraint with which an operator has moved the service.
     Unknown,
-    /// An object version.
+    /// The store version at which this node's copy of the volume became the one in use.
     Version(u64),
 }
 
@@ -52,7 +53,7 @@ pub(crate) enum Since {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FirstTask {
     pub id: String,
-    /// Whether the copy existed before this task.
+    /// Whether the node already had data in the volume before this task.
     pub has_older_data: bool,
 }
 

@@ -12,7 +12,7 @@ use super::copy::{DataCopy, Since};
 use super::spec::{Affinity, Policy, Replica, Scale};
 use crate::api::admin::VolumePin;
 
-/// Maximum number of homes that a text lists.
+/// Maximum number of nodes with volume data that one message lists.
 const LISTED_HOMES_MAX: usize = 4;
 
 /// A node that holds the data of volumes.
@@ -45,18 +45,18 @@ impl Home {
 /// The nodes on which a task may run because of its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Any node. The nodes in `ties` already have one of the volumes, and are preferred among
-    /// equally good nodes.
+    /// The task may run on any node. The nodes in `ties` already have one of its volumes, and are
+    /// preferred among equally good nodes.
     Anywhere { ties: Vec<String> },
-    /// This node only.
+    /// The task may run only on this node, which has its data.
     Require(Home),
-    /// The first of these nodes that is available, or else any.
+    /// The task should run on the first of these nodes that is available, or else on any node.
     Prefer(Vec<Home>),
     /// The node to which an operator has pinned the service. The data in `leaves` stays behind.
     Pinned { node_id: String, leaves: Vec<Home> },
-    /// No node, because the task's volumes are on these different nodes.
+    /// The task cannot run anywhere, because its volumes are on these different nodes.
     Conflict(Vec<Home>),
-    /// No node until `service`, which writes to the job's `volume`, has a home.
+    /// The job's task must wait until `service`, which writes to the job's `volume`, has a node.
     AwaitHome { service: String, volume: String },
 }
 
@@ -79,9 +79,10 @@ impl Decision {
 pub(super) struct Facts<'a> {
     pub replica: &'a Replica,
     pub policy: &'a Policy,
-    /// The name and the copies of each writable volume, the current copy first.
+    /// The name of each writable volume and the nodes that have a copy of it, the current one
+    /// first.
     pub copies: Vec<(&'a str, Cow<'a, [DataCopy]>)>,
-    /// The service's pin, if it applies to the task.
+    /// The operator's constraint of the service to a single node, if it applies to the task.
     pub pin: Option<&'a VolumePin>,
 }
 
@@ -101,17 +102,18 @@ pub(super) enum NeighborData {
         /// Whether the node exists and fails the constraints of the task that is to be placed.
         is_excluded: bool,
     },
-    /// The node on which a job has written to the volume, as when loading a dump. Any service's
-    /// home takes precedence.
+    /// The node on which a job has written to the volume, as when loading a dump. A node where a
+    /// service keeps that volume's data takes precedence.
     Filled(Home),
     /// The ID of a node on which a job, or a task that is not stateful, has mounted the volume.
     Hint(String),
-    /// The service is stateful and has replicas, but no home yet.
+    /// The service is stateful and has replicas, but has no data on any node yet.
     Pending,
 }
 
-/// Decides where a task may run. `neighbors` is a closure because the search is often needless: a
-/// database that requires its home runs there whichever other services mount its volume.
+/// Decides which nodes a task's local volumes allow. `neighbors` finds the other services that use
+/// those volumes. It is called lazily, since a database that must run with its own data ignores
+/// them.
 pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor>) -> Decision {
     let affinity = facts.policy.affinity();
     if affinity == Affinity::None || facts.policy.scale == Scale::Global {
@@ -121,6 +123,7 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
         return decide_for_job(facts, &neighbors());
     }
 
+    // The replica's own data decides, unless it has none or an operator has moved it elsewhere.
     let own = facts.homes();
     if own.is_empty() {
         return decide_without_home(facts, &neighbors());
@@ -152,10 +155,11 @@ impl Facts<'_> {
             .filter_map(|(volume, copies)| Some((*volume, copies.first()?)))
     }
 
-    /// Returns the copies that bind the task to a node.
+    /// Returns the current location of each volume whose data ties the task to a node.
     ///
-    /// Hints count if the replica has just become stateful. When three replicas are scaled down to
-    /// one, the survivor stays on the node where it last ran, although it had no home until now.
+    /// A location that was recorded only as a scheduling hint counts if the replica has just become
+    /// stateful. When three replicas are scaled down to one, the survivor thus stays on the node
+    /// where it last ran.
     pub(super) fn homes(&self) -> Vec<(&str, &DataCopy)> {
         let homes: Vec<_> = self
             .current_copies()
@@ -168,10 +172,11 @@ impl Facts<'_> {
     }
 }
 
-/// Returns the decision to move to the pinned node, if the pin allows the task to leave its data.
+/// Returns the decision to move a task away from its data, if an operator has asked for that by
+/// constraining (pinning) the service to another node.
 ///
-/// A pin gives up only the homes that existed when the operator made it. If a database was pinned
-/// to b and has since got a home on c, the old pin must not take it back to the stale data on b.
+/// That covers only the data that existed at the time. If a database was pinned to b and has since
+/// moved to c, the old pin must not take it back to the stale data on b.
 fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Decision> {
     let pin = pin?;
     let left: Vec<_> = own
@@ -192,8 +197,9 @@ fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Deci
     })
 }
 
-/// Decides for a replica that has no home yet. A stateful replica or a reader follows its
-/// neighbors. Other writers, such as three web servers with a cache volume each, spread as usual.
+/// Chooses nodes for a replica that has no data of its own yet. A stateful or read-only replica
+/// goes where other services have written to its volumes. Other writers, such as three web servers
+/// with a cache volume each, spread as usual.
 fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let (mut homes, hints) = follow(facts, neighbors);
     let is_stateful = facts.replica.is_stateful(facts.policy);
@@ -205,7 +211,8 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         return Decision::Anywhere { ties };
     }
 
-    // Several readers may not fit on one node, so they wait only if their label asks for it.
+    // Several read-only replicas may not fit on the node with the data, so they are restricted to
+    // it only if their affinity label asks for that.
     let may_wait = is_stateful || facts.policy.is_single() || facts.policy.label.is_some();
     if may_wait && facts.policy.affinity() == Affinity::Require {
         Decision::Require(homes.swap_remove(0))
@@ -214,10 +221,10 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     }
 }
 
-/// Returns the homes of other services that a replica follows, best first, and the nodes that
-/// merely have its volumes.
+/// Returns the nodes where a replica should run to share other services' data, best first, and the
+/// nodes that merely have a volume of the same name.
 ///
-/// A common volume name does not always mean common data, so two kinds of neighbor are ignored:
+/// A common volume name does not always mean common data, so two kinds of service are ignored:
 ///
 /// - A service outside the replica's stack that lacks some of the replica's volumes. If ten
 ///   applications each mount `media` beside a volume of their own, `media` is probably shared
@@ -231,6 +238,8 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
         volumes.insert(&neighbor.volume);
     }
 
+    // Rank the nodes by who wrote the data there: services that still mount the volume, then
+    // services that once did, and then jobs.
     let mut current = Vec::new();
     let mut former = Vec::new();
     let mut filled = Vec::new();
@@ -265,19 +274,21 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
     (by_node(homes), hints)
 }
 
-/// Decides for the task of a replicated job, which follows the services whose volumes it mounts.
+/// Chooses nodes for a replicated job's task, which runs where services keep the volumes it mounts.
 ///
 /// A dump of an empty volume would report success, so the job waits for the data unless its own
 /// spec says otherwise, as with `node.hostname==b`. A constraint that just happens to match one
-/// node, such as `node.role==manager`, chooses among the homes but never leads away from them all.
+/// node, such as `node.role==manager`, only chooses among the nodes that have data.
 ///
-/// The job's own records count only for volumes for which it follows no service. So when the
-/// database moves, the dump moves too, instead of returning to the node of its last run.
+/// The node of the job's last run counts only for volumes that no such service has. So when the
+/// database moves, the dump moves too.
 fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     if facts.replica.names_node() {
         return Decision::ANYWHERE;
     }
 
+    // Collect the nodes where services keep the job's volumes. Wait for a service that has none
+    // yet.
     let mut current = Vec::new();
     let mut former = Vec::new();
     let mut ties = Vec::new();
@@ -301,7 +312,8 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         }
     }
 
-    // A service that no longer mounts the volume counts only if there is no current user to follow.
+    // The data of a service that no longer mounts the volume counts only if no current user has
+    // any.
     let followed = if current.is_empty() { former } else { current };
     let mut own: Vec<Home> = facts
         .homes()
@@ -310,8 +322,9 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         .collect();
     own.retain(|own| followed.iter().all(|home| home.volumes != own.volumes));
 
-    // Only the job's own label lets it leave the services that it follows. Otherwise every dump in
-    // a cluster whose default is `prefer` could run on an empty volume.
+    // Only the job's own label lets it run away from the data of the services whose volumes it
+    // mounts. Otherwise every dump in a cluster whose default is `prefer` could run on an empty
+    // volume.
     let affinity = if followed.is_empty() {
         Some(facts.policy.affinity())
     } else {
@@ -342,7 +355,7 @@ fn require_all(homes: Vec<Home>) -> Decision {
     }
 }
 
-/// Merges the homes on each node, keeping their order.
+/// Merges volume locations into one item per node, keeping their order.
 pub(crate) fn by_node(homes: impl IntoIterator<Item = Home>) -> Vec<Home> {
     let mut merged: Vec<Home> = Vec::new();
     for mut home in homes {
@@ -360,7 +373,7 @@ pub(crate) fn by_node(homes: impl IntoIterator<Item = Home>) -> Vec<Home> {
     merged
 }
 
-/// Formats homes as in "volume a on node n1 and volume b on node n2".
+/// Formats volume locations as in "volume a on node n1 and volume b on node n2".
 pub(crate) fn list(homes: &[Home]) -> String {
     let mut texts: Vec<String> = homes
         .iter()

@@ -8,7 +8,7 @@ use crate::api::task;
 use crate::api::types::Service;
 use crate::services::model::remedy::{NodeRef, Remedy};
 
-/// A problem of one task.
+/// A description of how a task is separated from its volume's data, with the remedies.
 #[derive(Debug, Clone)]
 pub(crate) struct Diagnosis {
     /// The text that follows the task's name, such as "waits for volume a on node b".
@@ -143,8 +143,8 @@ impl Outage {
     }
 }
 
-/// Returns true if a home is drained but not down. Activating the node brings the data back, so no
-/// remedy may suggest giving that data up.
+/// Returns true if the node with a task's data is drained but not down. Activating the node brings
+/// the data back, so no remedy may suggest giving that data up.
 pub(crate) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     let node = homes.nodes().get(&home.node_id);
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))

@@ -26,8 +26,8 @@ use crate::services::model::remedy::NodeNames;
 use crate::services::model::workload::Workload;
 use crate::storage::{By, Change, Query, ReadTx, Source as _, StoreError, Stored};
 
-/// Number of entries that are kept although no service uses them. Garbage collection runs in
-/// batches, so the number may be exceeded by a tenth.
+/// Number of recorded volume locations that are kept although no service uses them. Garbage
+/// collection runs in batches, so the number may be exceeded by a tenth.
 pub(crate) const UNUSED_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
 
 /// Maximum number of runnable tasks in a slot: an old task and its replacement.
@@ -49,20 +49,21 @@ pub(crate) struct Homes {
     hostnames: BTreeSet<(String, String)>,
     /// All services, by name.
     services: HashMap<String, Owner>,
-    /// The names of the services that write to a volume in their first slot, by volume.
+    /// The names of the services whose replica 1 writes to a volume, by volume name.
     writers: HashMap<String, BTreeSet<String>>,
     entries: BTreeMap<Key, Entry>,
-    /// The pins, by service name.
+    /// The recorded constraints with which operators move services to one node, by service name.
     pins: HashMap<String, VolumePin>,
     /// The runnable tasks that mount local volumes, by ID.
     users: HashMap<Arc<str>, User>,
-    /// The IDs of the tasks that follow another service's data (jobs and read-only users), have a
-    /// node, and have not been told to start.
+    /// The IDs of the tasks that must run beside another service's data (jobs and read-only users),
+    /// have a node, and have not been told to start.
     prepared: BTreeSet<Arc<str>>,
-    /// Whether a record has changed since the prepared tasks were last checked.
+    /// Whether a volume's location has changed since the nodes of unstarted tasks were last
+    /// checked.
     has_new_copies: bool,
     maintenance_ops: BTreeSet<MaintenanceOp>,
-    /// The number of records that were added since the unused ones were last counted.
+    /// The number of volume and constraint records added since the last garbage collection.
     growth: usize,
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct Homes {
 struct Owner {
     id: String,
     policy: Policy,
-    /// `None` unless the service has local volumes, or had them in its previous spec.
+    /// The service object, kept only if its current or previous spec has local volumes.
     service: Option<Box<Service>>,
     first_replica: Option<Replica>,
     task_ids: BTreeSet<Arc<str>>,
@@ -80,9 +81,9 @@ struct Owner {
 /// A service's use of a volume in one slot.
 #[derive(Debug, Default)]
 struct Entry {
-    /// The current copy comes first.
+    /// The nodes that have a copy of the volume's data, the current one first.
     copies: Vec<DataCopy>,
-    /// The log index at which the copies last changed.
+    /// The raft log index at which the volume's recorded locations last changed.
     version: u64,
     task_ids: Vec<Arc<str>>,
 }
@@ -132,11 +133,11 @@ pub(crate) struct LeftData {
 #[derive(Debug)]
 pub(crate) struct MissedData {
     pub data: Home,
-    /// Whether a new task would follow the data, if its constraints allow that.
+    /// Whether a new task would be scheduled on the node with the data, if its constraints allow.
     pub is_followed: bool,
 }
 
-/// A running task that writes to a volume on its home.
+/// A running task that writes to a volume on the node that is recorded as having its data.
 struct Writer<'a> {
     replica: &'a Replica,
     policy: &'a Policy,
@@ -148,14 +149,16 @@ struct Writer<'a> {
 struct Writers<'a> {
     all: Vec<Writer<'a>>,
     node_ids: BTreeSet<&'a str>,
-    /// The copies that writers have left behind, by node ID, each with its writer's current copy.
+    /// The volume's stale copies on nodes that a writing task has moved away from, by node ID, each
+    /// with the copy that the task uses now.
     left: HashMap<&'a str, (&'a DataCopy, &'a DataCopy)>,
 }
 
 impl Writers<'_> {
-    /// Returns the data that a reader on the node cannot see, because it is written elsewhere. A
-    /// writer counts only if the reader would follow it, or if it used to run on the reader's node.
-    /// Any other writer may just happen to use the same volume name.
+    /// Returns the data that a read-only task on the node cannot see, because it is written
+    /// elsewhere. A writer counts only if it is in the reader's stack, writes to all the reader's
+    /// volumes, or used to run on the reader's node. Any other may just happen to use the same
+    /// volume name.
     fn missed_by(
         &self,
         volume: &str,
@@ -164,8 +167,8 @@ impl Writers<'_> {
         node_id: &str,
     ) -> Option<MissedData> {
         let left = self.left.get(node_id);
-        // If the writer left this node without an operator's pin, the reader has the better copy,
-        // and it is the writer that gets reported.
+        // If the writing task left this node without an operator asking for that, the reading task
+        // has the better copy of the data, and it is the writer that gets reported.
         if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.is_left_by_pin()) {
             return None;
         }
@@ -186,7 +189,7 @@ impl Writers<'_> {
     }
 }
 
-/// Loading and observing.
+/// The methods that load the volume index from the store, and update it from watch events.
 impl Homes {
     /// Reads all records, nodes and services, and the tasks of the services with local volumes.
     pub(crate) fn read(view: &ReadTx) -> Result<Homes, StoreError> {
@@ -216,7 +219,7 @@ impl Homes {
         NodeNames::new(&nodes, removed.map(|copy| copy.hostname.as_str()))
     }
 
-    /// Reads the cluster's settings and all records.
+    /// Loads the cluster's settings and the volume records, but no nodes, services or tasks.
     pub(crate) fn read_records(view: &ReadTx) -> Result<Homes, StoreError> {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
@@ -227,7 +230,8 @@ impl Homes {
         Ok(homes)
     }
 
-    /// Reads a partial index, without tasks, that is enough to decide for these replicas.
+    /// Loads only the part of the volume index that is needed to place these replicas, without
+    /// tasks.
     pub(crate) fn read_for(
         view: &ReadTx,
         service: &Service,
@@ -245,7 +249,8 @@ impl Homes {
             homes.observe_pin(pin);
         }
 
-        // The replicas may follow any service that has written to the same volumes.
+        // Load every service that has written to the same volumes, since the replicas may have to
+        // run beside its data.
         let names: BTreeSet<_> = homes
             .entries
             .keys()
@@ -352,7 +357,8 @@ impl Homes {
         Some(owner)
     }
 
-    /// Notes the change of a record. Returns true if it is a volume's record or a pin.
+    /// Applies a store change to the index. Returns true if it concerns a volume's location or a
+    /// service's recorded constraints.
     pub(crate) fn observe_record(&mut self, change: &Change) -> bool {
         match (change.records::<VolumePin>(), change.records()) {
             ((_, Some(pin)), _) => self.observe_pin(pin.record),
@@ -371,8 +377,8 @@ impl Homes {
     fn observe_volume(&mut self, old: Option<LocalVolume>, new: Option<Stored<LocalVolume>>) {
         let version = new.as_ref().map_or(0, |new| new.version);
 
-        // Split the record by service. A service that is only in the old record ends up with no
-        // copies, which clears its entry.
+        // Split the volume's locations by service. A service that is only in the old record gets an
+        // empty list, which clears its locations in the index.
         let mut changes: BTreeMap<Key, Vec<DataCopy>> = BTreeMap::new();
         if let Some(old) = old {
             for service in stored::services(&old) {
@@ -399,7 +405,8 @@ impl Homes {
                 self.growth += usize::from(entry.copies.is_empty());
                 self.has_new_copies = true;
                 entry.copies = copies;
-                // Most entries have one copy, and stay long after their service is gone.
+                // Save memory: most volumes are on one node, and stay in the index long after their
+                // service is gone.
                 entry.copies.shrink_to_fit();
                 entry.version = version;
             }
@@ -428,8 +435,8 @@ impl Homes {
             user.node_id = Some(task.node_id.clone());
             user.is_started = tasks::is_started(task);
 
-            // Watch unstarted tasks that follow another service's data, in case that data moves.
-            // Any other task is checked against its own records when it starts.
+            // Watch unstarted tasks that were placed beside another service's data, in case that
+            // data moves. Any other task is checked against its own volume records when it starts.
             let is_follower = task.job_iteration.is_some() || user.replica.writable.is_empty();
             if user.is_started {
                 self.prepared.remove(task.id.as_str());
@@ -520,7 +527,7 @@ impl Homes {
         by_node(left.map(|(volume, copy)| Home::new(volume, copy)))
     }
 
-    /// Notes why a task waits for its home, if it does. Returns true if the reason has changed.
+    /// Remembers why a task cannot run on the node with its data. Returns true if that has changed.
     pub(crate) fn report(&mut self, task_id: &str, reason: Option<String>) -> bool {
         let Some(user) = self.users.get_mut(task_id) else {
             return false;
@@ -531,7 +538,7 @@ impl Homes {
     }
 }
 
-/// Queries.
+/// The methods that look up where volume data is, and where tasks may therefore run.
 impl Homes {
     /// Decides where a task, or its replacement, may run.
     pub(crate) fn decide(&self, task: &Task) -> Decision {
@@ -570,8 +577,8 @@ impl Homes {
         homes.collect()
     }
 
-    /// Returns the current home of a volume that a job mounts, if its constraints name another node
-    /// and it therefore runs without that data.
+    /// Returns the node with the data of a volume that a job mounts, if the job's constraints name
+    /// another node and it therefore runs without that data.
     pub(crate) fn missed_by_job(&self, replica: &Replica) -> Option<Home> {
         let facts = self.facts(replica)?;
         let follows_data = facts.policy.affinity() != Affinity::None;
@@ -579,7 +586,8 @@ impl Homes {
             return None;
         }
 
-        // A volume can have several homes. It is missed only if the constraints exclude them all.
+        // Several nodes can have data in a volume of this name. The job misses the data only if its
+        // constraints exclude them all.
         let mut missed = Vec::new();
         let mut reachable = BTreeSet::new();
         for neighbor in self.neighbors(&facts) {
@@ -625,7 +633,8 @@ impl Homes {
         left.collect()
     }
 
-    /// Returns the home that a replica had before a pin moved it, unless that node was removed.
+    /// Returns the node that had a replica's data before an operator moved the replica with a
+    /// constraint, unless that node was removed.
     pub(crate) fn home_before_pin(&self, replica: &Replica) -> Option<Home> {
         let facts = self.facts(replica)?;
         facts.copies.iter().find_map(|(volume, copies)| {
@@ -641,8 +650,8 @@ impl Homes {
         node.is_some_and(|node| !pin::admits(&replica.constraints, node))
     }
 
-    /// Returns a node that is up and has the name of a home that is down or removed. It may be the
-    /// same host, after it has joined again.
+    /// If the node with a volume's data is down or removed, returns a live node with the same
+    /// hostname. It may be the same host, after it has joined again.
     pub(crate) fn successor_of(&self, home: &Home) -> Option<&Arc<Node>> {
         let old = self.nodes.get(&home.node_id);
         if old.is_some_and(|node| !task::is_down(node)) {
@@ -658,7 +667,7 @@ impl Homes {
         self.nodes.get(id)
     }
 
-    /// Returns the homes of the existing services, each with its service's affinity.
+    /// Returns where existing services keep their volume data, each with its service's affinity.
     pub(crate) fn current(&self) -> impl Iterator<Item = (&DataCopy, Affinity)> {
         self.entries.values().filter_map(|entry| {
             let home = entry.copies.first().filter(|copy| !copy.is_hint())?;
@@ -674,11 +683,12 @@ impl Homes {
             let (Some(node_id), Some(facts)) = (&user.node_id, self.facts(&user.replica)) else {
                 continue;
             };
-            // A job moves with the services that it follows.
+            // Skip jobs, which are meant to move along with the services whose volumes they mount.
             if facts.policy.scale == Scale::Job {
                 continue;
             }
 
+            // Report the moves that an operator has asked for separately from the others.
             for by_pin in [false, true] {
                 let homes = facts.copies.iter().flat_map(|(volume, copies)| {
                     copies
@@ -729,7 +739,7 @@ impl Homes {
         missed
     }
 
-    /// Returns the writers that run on their homes, by volume.
+    /// Returns, by volume, the running tasks that write to it on the node recorded for their data.
     fn running_writers(&self) -> HashMap<&str, Writers<'_>> {
         let mut by_volume: HashMap<&str, Writers<'_>> = HashMap::new();
         for (key, entry) in &self.entries {
@@ -757,8 +767,8 @@ impl Homes {
         by_volume
     }
 
-    /// Returns an entry's started tasks with their policy and node ID, except those of jobs and of
-    /// services without affinity.
+    /// Returns one replica's started tasks that mount a volume, with their affinity settings and
+    /// node ID. Leaves out jobs, and services without volume affinity.
     fn running_users<'a>(
         &'a self,
         entry: &'a Entry,
@@ -849,6 +859,7 @@ impl Homes {
             return Vec::new();
         }
 
+        // Find the nodes on which the service's relevant replicas have the volume.
         let replicas = match owner.map(|owner| owner.policy.scale) {
             Some(Scale::Replicas(count)) => usize::try_from(count).unwrap_or(usize::MAX),
             _ => 0,
@@ -861,8 +872,8 @@ impl Homes {
         copies.sort_by_key(|(slot, copy)| (SlotData::of(copy), *slot));
         copies.truncate(replicas.max(1));
 
-        // If the new revision pins its service to another node, the release command runs on that
-        // node instead of following the old data.
+        // If the new revision constrains its service to another node, the release command runs
+        // there, and not on the node with the old data.
         if release::owner_name(&facts.replica.service) == Some(service)
             && let Some(replica) = owner.and_then(|owner| owner.first_replica.as_ref())
             && matches!(self.decide_for(replica), Decision::Pinned { .. })
@@ -885,8 +896,8 @@ impl Homes {
         // The service has no data yet. Report whether it is going to, so that a job can wait.
         if copies.is_empty() {
             let slot = entries.first().map_or(1, |(key, _)| key.slot);
-            // A release command must not wait for a held service, which starts only after its own
-            // command. The node of that command then becomes the service's home.
+            // A release command must not wait for the data of a service that itself awaits a
+            // release command. That service later starts on the node where its command ran.
             let follows_command = release::owner_name(&facts.replica.service).is_some()
                 && owner
                     .and_then(|owner| owner.service.as_deref())
@@ -902,6 +913,7 @@ impl Homes {
             return Vec::new();
         }
 
+        // Classify each location as a stateful service's data, a job's output, or a mere hint.
         let uses = copies.into_iter().map(|(slot, copy)| {
             let writer = expansions.writer(owner, slot, volume);
             let is_current = writer.is_some();
@@ -929,9 +941,10 @@ impl Homes {
         uses.collect()
     }
 
-    /// Returns the slots of `service` whose copy of `volume` can decide the node of the replica in
-    /// `facts`. Normally that is only the slot with the replica's own number. Any slot can if the
-    /// replica is single or a job, or if it only reads and `service` is single, a job or removed.
+    /// Returns the volume records of those replicas of `service` that the replica being scheduled
+    /// may have to share a node with. Normally replica N pairs only with replica N. All replicas
+    /// count if the one being scheduled is its service's only one or a job, or if it only reads and
+    /// `service` has one replica, is a job or was removed.
     fn entries_to_follow(
         &self,
         service: &str,
@@ -955,8 +968,9 @@ impl Homes {
             .collect()
     }
 
-    /// Returns an entry's current copy, or the one that its task is about to make, so that services
-    /// which are placed at the same time land together. A job stays with the recorded data.
+    /// Returns where a replica has a volume's data or, if its task has a node, is about to have it.
+    /// Services that are scheduled at the same time thus land together. When a job is being
+    /// scheduled, the recorded location takes precedence.
     fn copy_to_follow(&self, key: &Key, entry: &Entry, facts: &Facts<'_>) -> Option<DataCopy> {
         let recorded = entry.copies.first();
         let mut users = entry
@@ -980,7 +994,7 @@ impl Homes {
     }
 }
 
-/// Background maintenance.
+/// The methods that work out which volume records must be added, repaired or garbage-collected.
 impl Homes {
     pub(crate) fn needs_maintenance(&self) -> bool {
         !self.maintenance_ops.is_empty()
@@ -1041,8 +1055,8 @@ impl Homes {
             return Vec::new();
         }
 
-        // Group the unused entries by stack. A pin is stale if it has neither a service nor
-        // entries.
+        // Group the unused volume locations by stack. A service's recorded constraints are stale
+        // once both the service and its volume locations are gone.
         let mut unused: BTreeMap<&str, Vec<(u64, &Key)>> = BTreeMap::new();
         let mut stale_pins: BTreeSet<&String> = self.pins.keys().collect();
         stale_pins.retain(|name| !self.services.contains_key(*name));

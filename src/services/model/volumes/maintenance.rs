@@ -11,7 +11,7 @@ use crate::api::task::RUNNING;
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, ReadTx, StoreError, Tx};
 
-/// The volume, service and slot to which a list of copies belongs.
+/// The key under which data locations are indexed: volume name, service name and replica number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub volume: String,
@@ -40,16 +40,16 @@ impl Key {
 /// again that the operation is needed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MaintenanceOp {
-    /// Record the node of the running task with this ID.
+    /// Record that the running task with this ID has its volume data on its current node.
     Adopt(Arc<str>),
-    /// Mark the prepared task with this ID for replacement, because the data that it follows has
-    /// moved.
+    /// Mark the unstarted task with this ID for replacement, because another service's data that it
+    /// mounts has moved to a different node.
     Replace(Arc<str>),
     /// Rewrite a record with index entries and current hostnames. Version 0.2 wrote neither.
     Upgrade { volume: String, slot: u64 },
-    /// Garbage-collect the records of copies that no service uses.
+    /// Garbage-collect the recorded locations of a volume that its service no longer uses.
     Evict(Key),
-    /// Drop the pin of the removed service with this name.
+    /// Delete the recorded placement constraints of the removed service with this name.
     DropPin(String),
 }
 
@@ -129,8 +129,8 @@ pub(crate) fn renames(view: &ReadTx) -> Result<Vec<MaintenanceOp>, StoreError> {
     Ok(maintenance_ops.collect())
 }
 
-/// Chooses the entries to evict so that `keep` remain. The stack with the most entries loses its
-/// oldest entry first. `by_stack` gives each entry with the log index of its last change.
+/// Chooses the unused volume records to delete so that `keep` remain. The stack with the most
+/// records loses its oldest first. `by_stack` gives each with the log index of its last change.
 pub(super) fn choose_evictions(
     by_stack: BTreeMap<&str, Vec<(u64, &Key)>>,
     keep: usize,

@@ -24,10 +24,12 @@ use crate::api::{pair, task};
 use crate::storage::records::hashed_id;
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// Maximum length of the constraints in a pin, which outlives its service.
+/// Maximum length of a service's recorded constraints. Longer ones are stored as a hash, since the
+/// record outlives the service.
 const CONSTRAINTS_BYTES_MAX: usize = 512;
 
-/// Returns true if the replica has the pin's constraints, and the pin's `node` still meets them.
+/// Returns true if an operator's move of the service to `node` still applies: the replica has the
+/// constraints that asked for the move, and the node still meets them.
 pub(super) fn applies(pin: &VolumePin, replica: &Replica, node: &Node) -> bool {
     is_for(pin, &replica.constraints) && admits(&replica.constraints, node)
 }
@@ -36,8 +38,8 @@ pub(crate) fn admits(constraints: &[String], node: &Node) -> bool {
     matches_all(&parse_all(constraints).unwrap_or_default(), node)
 }
 
-/// Returns constraints as a pin stores them: without their order and spacing, which clients do not
-/// preserve, and as a hash if they are long.
+/// Returns constraints in the form in which they are recorded: without their order and spacing,
+/// which clients do not preserve, and as a hash if they are long.
 fn normalized(constraints: &[String]) -> Vec<String> {
     let texts: BTreeSet<String> = constraints
         .iter()
@@ -55,7 +57,8 @@ fn is_for(pin: &VolumePin, constraints: &[String]) -> bool {
     normalized(&pin.constraints) == normalized(constraints)
 }
 
-/// Records the constraints that a client has given a service, and whether they are a pin.
+/// Records the constraints that a client has given a service. If they have changed and match
+/// exactly one node, the record permits the service to leave its data and move there.
 ///
 /// `old` is `None` for a new service, which is compared with the last service of the same name.
 /// Otherwise `docker stack rm` and a deploy of the same file would count as a change of
@@ -121,7 +124,7 @@ pub(crate) fn changes_constraints(old: &ServiceSpec, new: &ServiceSpec) -> bool 
         != normalized(&new.task().placement().constraints)
 }
 
-/// Returns the stored pin of `spec`, if the `next` spec drops it by changing the constraints.
+/// Returns the record of the constraints of `spec`, if the `next` spec changes those constraints.
 pub(super) fn dropped_by(
     source: &impl Source,
     spec: &ServiceSpec,
@@ -134,9 +137,9 @@ pub(super) fn dropped_by(
     Ok(pin.filter(|pin| is_for(pin, &spec.task().placement().constraints)))
 }
 
-/// Voids the pin that this transaction's rollback or restore has recorded, unless the pin's node
-/// has a copy of the data. If the operator has released the old copy, for example, the database
-/// then waits instead of starting there on an empty volume.
+/// If this transaction's rollback or restore has constrained the service to a node without a copy
+/// of its data, withdraws the permission to move there. If the operator has released the old copy,
+/// for example, the database then waits instead of starting on an empty volume.
 pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     let pin = tx.get_record::<VolumePin>(&service.spec().annotations().name)?;
     if let Some(mut pin) = pin.filter(|pin| pin.since == tx.stamp().version)
@@ -148,11 +151,12 @@ pub(crate) fn check_return(tx: &mut Tx, service: &Service) -> Result<(), StoreEr
     Ok(())
 }
 
-/// Voids a service's pin to a down node, once an operator has given up all its data there.
+/// Withdraws a service's permission to move to a down node (its pin), once an operator has given up
+/// all its data there.
 ///
-/// Suppose that a pin has moved a database from a to b, and b is lost. The release of b's copy
-/// makes a the home again. The pin would then permit its move a second time, and the database would
-/// wait for b forever, even if a new host has taken the name of b.
+/// Suppose that a constraint has moved a database from a to b, and b is lost. Once b's copy is
+/// released, the data on a is current again. The pin would then permit the move a second time, and
+/// the database would wait for b forever, even if a new host has taken the name of b.
 pub(crate) fn void_if_lost(tx: &mut Tx, service: &str, node_id: &str) -> Result<(), StoreError> {
     let Some(mut pin) = tx.get_record::<VolumePin>(service)? else {
         return Ok(());
@@ -175,7 +179,8 @@ pub(crate) fn void_if_lost(tx: &mut Tx, service: &str, node_id: &str) -> Result<
     Ok(())
 }
 
-/// Returns the homes that a service would leave if `spec` were restored. `old` is as in [`record`].
+/// Returns the volume data that a service would leave behind if `spec` and its constraints were
+/// restored. `old` is the service's current spec, or `None` if the service does not exist.
 pub(crate) fn left_by_restore(
     source: &impl Source,
     service_id: &str,
@@ -192,8 +197,8 @@ pub(crate) fn left_by_restore(
     Ok(Vec::new())
 }
 
-/// Returns the homes that a service would leave by returning to its older data on a node, or `None`
-/// if that node has no copy of some volume.
+/// Returns the current volume data that a service would leave behind by returning to its older data
+/// on a node, or `None` if that node has no copy of some volume.
 fn left_for_copies(
     source: &impl Source,
     service_id: &str,

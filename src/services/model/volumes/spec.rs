@@ -17,7 +17,7 @@ use crate::api::types::{
 /// Maximum number of volumes that are tracked per task. Writable ones come first.
 const VOLUMES_PER_TASK_MAX: usize = 16;
 
-/// A volume's name is the name of a directory on its node.
+/// Maximum length of a volume's name, which becomes the name of a directory on its node.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The work budget for the templates in a task's volume names: about a thousand steps. The leader
@@ -34,23 +34,23 @@ thread_local! {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum_macros::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum Affinity {
-    /// Return to the node if it is eligible; otherwise move, and report the data left behind. This
-    /// applies to a cluster that stores no setting.
+    /// Run on the node with the data if it is eligible; otherwise move, and report the data left
+    /// behind. This applies to a cluster that stores no setting.
     #[default]
     Prefer,
-    /// Wait for the node.
+    /// Run only on the node with the data, and stay pending while that node is unavailable.
     Require,
-    /// Ignore volumes, as SwarmKit does.
+    /// Schedule tasks without regard to their local volumes, as SwarmKit does.
     None,
 }
 
 impl Affinity {
-    /// Returns the default that the cluster stores.
+    /// Returns the cluster's default volume affinity, if one is set.
     pub fn of_cluster(cluster: &Cluster) -> Option<Affinity> {
         Affinity::of_labels(&cluster.spec().annotations().labels)
     }
 
-    /// Returns the value of the service's label, or else that of its containers.
+    /// Returns the volume affinity that a service label sets, or else that of a container label.
     pub fn labelled(spec: &ServiceSpec) -> Option<Affinity> {
         Affinity::of_labels(&spec.annotations().labels)
             .or_else(|| Affinity::of_labels(&spec.task().container().labels))
@@ -118,7 +118,8 @@ impl Policy {
 /// The local volumes that the task of one slot mounts, with templates expanded.
 #[derive(Debug, Clone)]
 pub(crate) struct Replica {
-    /// The service's name, which a new deployment keeps.
+    /// The service's name. Unlike the ID, it stays the same if the service is removed and
+    /// redeployed.
     pub service: String,
     pub slot: u64,
     pub writable: Vec<String>,
@@ -129,7 +130,8 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Returns `None` for a global task, and for one without local volumes.
+    /// Returns the local volumes that a task mounts, or `None` if it has none or its service is
+    /// global.
     pub(crate) fn of_task(task: &Task) -> Option<Replica> {
         if task.slot == 0 && task.job_iteration.is_none() {
             return None;
@@ -137,7 +139,7 @@ impl Replica {
         Replica::of_any_task(task)
     }
 
-    /// Like [`Replica::of_task`], but also for a global task.
+    /// Returns the local volumes that a task mounts, if any, even if its service is global.
     pub(crate) fn of_any_task(task: &Task) -> Option<Replica> {
         Replica::new(
             &task.service_id,
@@ -147,13 +149,15 @@ impl Replica {
         )
     }
 
-    /// Returns the replica that the service's current spec would have in `slot`.
+    /// Returns the local volumes that replica number `slot` mounts under the service's current
+    /// spec.
     pub(crate) fn of_service(service: &Service, slot: u64) -> Option<Replica> {
         Replica::of_spec(&service.id, service.spec(), slot)
     }
 
-    /// Returns `None` for slot 0 of a replicated service, whose slots start at 1. A removed job of
-    /// the same name may have left a record there.
+    /// Returns the local volumes that replica number `slot` mounts under `spec`. A replicated
+    /// service has no replica 0, although a removed job of the same name may have left a record for
+    /// it.
     pub(crate) fn of_spec(service_id: &str, spec: &ServiceSpec, slot: u64) -> Option<Replica> {
         if slot == 0 && matches!(spec.mode, Some(Mode::Replicated(_))) {
             return None;
@@ -169,8 +173,8 @@ impl Replica {
         #[cfg(test)]
         EXPANDED_REPLICAS.set(EXPANDED_REPLICAS.get() + 1);
 
-        // A name that differs in the next slot identifies a volume that each replica has for
-        // itself.
+        // Expand the volume names for the next replica number too. A name that differs there
+        // belongs to a per-replica volume.
         let names = expand(&mounts, service_id, service, slot);
         let names_of_next_slot = expand(&mounts, service_id, service, slot.wrapping_add(1));
 
@@ -206,11 +210,12 @@ impl Replica {
         self.writable.iter().any(|name| name == volume)
     }
 
-    /// Returns true if the replica gets a home, which it then keeps at every scale.
+    /// Returns true if the replica should be tied to the node with its data. That tie then remains
+    /// however the service is scaled.
     ///
     /// A sole replica is likely a database, and so is a replica that mounts `data-{{.Task.Slot}}`.
-    /// Several replicas that all mount `cache` are likely interchangeable, so they get homes only
-    /// if a label asks for that.
+    /// Several replicas that all mount `cache` are likely interchangeable, so they are tied to
+    /// their nodes only if a label asks for that.
     pub(crate) fn is_stateful(&self, policy: &Policy) -> bool {
         policy.is_recorded()
             && !self.writable.is_empty()
@@ -253,7 +258,7 @@ pub(crate) enum Overlap {
 }
 
 impl Overlap {
-    /// Returns the rollout in which a service's tasks overlap; the update if they do in both.
+    /// Returns whether updates, or else rollbacks, start a new task before they stop the old one.
     pub(crate) fn of(spec: &ServiceSpec) -> Option<Overlap> {
         // With the label `swarmmanager.volume-affinity=require`, an old task always stops before
         // its replacement starts.
@@ -356,7 +361,8 @@ fn tracked_mounts(container: &ContainerSpec) -> Vec<&Mount> {
     mounts
 }
 
-/// Returns true if the names of the local volumes exceed [`NAMES_WORK_MAX`] in this context.
+/// Returns true if expanding the templates in the names of the local volumes exceeds the work
+/// limit.
 pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> bool {
     let mut expander = Expander::new(context).with_budget(NAMES_WORK_MAX);
     let mounts = tracked_mounts(container);

@@ -10,8 +10,8 @@ use crate::api::types::Service;
 use crate::services::model::cluster::default_cluster;
 use crate::storage::{Query, ReadTx, Source, StoreError, Tx};
 
-/// Maximum number of copies that a record lists per service. Beyond that, the newest copies and the
-/// oldest one are kept.
+/// Maximum number of nodes that are recorded as having one replica's data in a volume. Beyond that,
+/// the newest ones and the oldest one are kept.
 const COPIES_PER_SERVICE_MAX: usize = 8;
 
 /// Returns a service's volume affinity settings, including the cluster's default.
@@ -30,7 +30,7 @@ pub(crate) fn get(source: &impl Source, name: &str, slot: u64) -> Result<LocalVo
     }))
 }
 
-/// Stores a record, or deletes it if it has no copies.
+/// Stores a volume's record, or deletes it if it lists no node with data.
 pub(crate) fn put(tx: &mut Tx, volume: &LocalVolume) -> Result<(), StoreError> {
     let key = (volume.name.as_str(), volume.slot);
     if !volume.copies.is_empty() {
@@ -44,7 +44,7 @@ pub(crate) fn put(tx: &mut Tx, volume: &LocalVolume) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the names of the services that have copies in a record.
+/// Returns the names of the services that are recorded as having written to the volume.
 pub(crate) fn services(volume: &LocalVolume) -> BTreeSet<&str> {
     volume
         .copies
@@ -53,7 +53,7 @@ pub(crate) fn services(volume: &LocalVolume) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Returns a service's copies, the current one first.
+/// Returns the nodes on which a service has data in the volume, the current one first.
 pub(crate) fn copies_of(volume: &LocalVolume, service: &str) -> Vec<DataCopy> {
     volume
         .copies
@@ -63,8 +63,8 @@ pub(crate) fn copies_of(volume: &LocalVolume, service: &str) -> Vec<DataCopy> {
         .collect()
 }
 
-/// Replaces a service's copies in a record. `copies` lists the current copy first, and later
-/// duplicates for a node are dropped. Returns true if the record has changed.
+/// Replaces the list of nodes on which a service has data in the volume. `copies` has the current
+/// node first, and later duplicates of a node are dropped. Returns true if the record has changed.
 pub(crate) fn set_copies(
     volume: &mut LocalVolume,
     service: &str,
@@ -76,7 +76,8 @@ pub(crate) fn set_copies(
         copies.drain(COPIES_PER_SERVICE_MAX - 1..copies.len() - 1);
     }
 
-    // Only the current copy can be the home. Older ones are data that was left behind.
+    // Only the first node in the list ties the replica to it. The others have data that was left
+    // behind.
     for (age, copy) in copies.iter_mut().enumerate() {
         copy.role = match (age, copy.role) {
             (0, Role::Left | Role::LeftByPin) => Role::Home,
@@ -116,7 +117,7 @@ pub(crate) fn list(
     Ok(volumes)
 }
 
-/// Returns the records in which the service of this name has copies.
+/// Returns the records of the local volumes to which the service of this name has written.
 pub(crate) fn of_service(
     source: &impl Source,
     service: &str,
@@ -130,8 +131,8 @@ pub(crate) fn of_service(
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SlotData {
     Home,
-    /// A home that version 0.2 recorded, and whose slot has not run since. That version scaled down
-    /// in any order, so even a low slot may hold stale data.
+    /// Data whose node version 0.2 recorded, and whose replica has not run since. That version
+    /// scaled down in any order, so even a replica with a low number may have stale data.
     RetiredHome,
     Hint,
 }

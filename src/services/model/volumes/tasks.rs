@@ -1,6 +1,6 @@
-//! The checks and record edits that accompany the changes of a task.
+//! The checks and updates of recorded volume locations when a task starts, stops or fails.
 //!
-//! They run in the task's own transaction. If the home were recorded afterwards, a leader could
+//! They run in the task's own transaction. If the node were recorded afterwards, a leader could
 //! start a database and crash, and the next leader would not know where the data is. Within the
 //! transaction the records are written first, so an observer that sees the task has seen them.
 
@@ -23,9 +23,9 @@ use crate::services::model::facts::TaskFacts;
 use crate::services::model::workload::{Phase, monitor_period};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// Number of copies at which a record counts as full. Another service is then added only if no
-/// other record would store its home. Otherwise the record of a volume that every service mounts
-/// would outgrow a raft log entry.
+/// Number of data locations at which a volume's record counts as full. Another service is then
+/// added only if its node would be recorded nowhere else. Otherwise the record of a volume that
+/// every service mounts would outgrow a raft log entry.
 const CROWDED_COPIES: usize = 32;
 
 /// The beginning of an Engine's error for a container whose process it could not create.
@@ -40,7 +40,7 @@ pub(crate) enum Binding {
     Preferred,
     /// A replacement could run only on the same node.
     Required,
-    /// The task must be replaced, because its home is no longer on its node.
+    /// The task must be replaced, because its data is no longer recorded on its node.
     Misplaced,
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     Ok(match decision {
         Decision::Require(_) | Decision::Conflict(_) => Binding::Required,
         Decision::Anywhere { .. } if !slot.replica.is_stateful(&slot.policy) => Binding::Free,
-        // The task runs, and its home is about to be recorded.
+        // The task already runs, and its node is about to be recorded as having its data.
         Decision::Anywhere { .. }
             if is_started(task) && slot.policy.affinity() == Affinity::Require =>
         {
@@ -91,7 +91,8 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     })
 }
 
-/// Returns the preferred home of a task without a node, if that home has not reported since a restore.
+/// Returns the node with an unscheduled task's data, if the task only prefers that node and the
+/// node has not reported since a restore.
 ///
 /// Such a node is often not lost. A worker cannot find a manager that was restored at another
 /// address, and its database runs on. So even under `prefer`, the task waits until the node has
@@ -121,7 +122,7 @@ fn silent_home_of(
     Ok(None)
 }
 
-/// Decides where a task may run by its own data alone, without the services that it may follow.
+/// Decides where a task may run by its own data, ignoring other services that share its volumes.
 pub(super) fn own_decision(source: &impl Source, task: &Task) -> Result<Decision, StoreError> {
     Ok(Slot::read(source, task)?.map_or(Decision::ANYWHERE, |slot| slot.decide()))
 }
@@ -134,14 +135,15 @@ pub(crate) enum Verdict {
     Refuse,
 }
 
-/// Checks a manager's change of a task, and records the home that it establishes.
+/// Refuses a change that would start a task away from its data. Otherwise, if the change starts or
+/// stops the task, records its node as the location of its volumes.
 pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict, StoreError> {
     if !is_started(old) && is_started(new) {
         return before_start(tx, new);
     }
 
     // One update can both make a task stateful and stop it, by adding the affinity label and
-    // changing the image. Record the node now, or the successor would have no home to return to.
+    // changing the image. Record the node now, or the replacement would not know where the data is.
     if new.desired_state == SHUTDOWN {
         adopt(tx, old)?;
     }
@@ -171,11 +173,11 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
     Ok(Verdict::Proceed)
 }
 
-/// Records the node of a task that is already running as its home. Such a task was started before a
-/// migration or an upgrade, or has just become stateful.
+/// Records the node of an already running task as the location of its data. Such a task was started
+/// before a migration or an upgrade, or has just become stateful.
 ///
-/// If the slot has a home and runs tasks on two nodes, as in a start-first move, the records stay
-/// as they are. Otherwise each task would take the home from the other in turn.
+/// If the replica has a recorded location and runs tasks on two nodes, as in a start-first move,
+/// the records stay as they are. Otherwise the two tasks would keep overwriting each other's node.
 pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     if !is_started(task) || TaskFacts::is_released(task) {
         return Ok(());
@@ -224,8 +226,8 @@ pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
 /// Updates the volume records for a task status that an agent has reported.
 ///
 /// A task that was rejected, or whose process could not be created, has written nothing, so the
-/// home that it established is dropped. A task that has run may confirm a tentative home. Any other
-/// failure proves nothing: a container that never becomes healthy can still write.
+/// data location that its start recorded is dropped. A task that has run may confirm a move to its
+/// node. Any other failure proves nothing: a container that never becomes healthy can still write.
 pub(crate) fn before_report(
     tx: &mut Tx,
     task: &Task,
@@ -269,7 +271,7 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
     Ok(())
 }
 
-/// Undoes the record of a task's node as the home, because the task has never started.
+/// Undoes the record that a task's data is on its node, because the task never started there.
 fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     let Some(replica) = writer(task) else {
         return Ok(());
@@ -326,17 +328,19 @@ pub(super) fn mark_released(tx: &mut Tx, task: &Task) -> Result<(), StoreError> 
     Ok(())
 }
 
-/// Returns true if the service's update is unfinished, so that [`before_new_spec`] may act.
+/// Returns true if the service's update is unfinished, so that a new spec may still undo the
+/// update's move of a stateful task to another node.
 pub(crate) fn may_undo_move(service: &Service) -> bool {
     Phase::of(service).is_unfinished_update()
 }
 
-/// Undoes an unfinished update's move to another node if the service's `next` spec drops the pin,
-/// whether by a rollback, a restore or a corrected deploy.
+/// Undoes an unfinished update's move to another node if the service's `next` spec drops the
+/// constraint that caused it, whether by a rollback, a restore or a corrected deploy.
 ///
-/// Suppose that an operator pins a database to b but forgets to copy the data, and the task crashes
-/// on the empty volume. The rollback must return it to its old home. But if a task has outlasted
-/// the monitor period on b, it may have accepted writes there, and b stays the home.
+/// Suppose that an operator constrains a database to b but forgets to copy the data, and the task
+/// crashes on the empty volume. The rollback must return it to its old node. But if a task has
+/// outlasted the monitor period on b, it may have accepted writes there, and the database stays on
+/// b.
 pub(crate) fn before_new_spec(
     tx: &mut Tx,
     service: &Service,
@@ -363,6 +367,7 @@ pub(crate) fn before_new_spec(
             continue;
         }
 
+        // A task that has outlasted the monitor period on the new node makes the move final.
         let mut moved = tx.find::<Task>(By::Slot {
             service_id: service.id.clone(),
             slot: volume.slot,
@@ -372,7 +377,7 @@ pub(crate) fn before_new_spec(
             continue;
         }
 
-        // Make the old node the home again, and replace the tasks on the new node.
+        // Record the data on the old node as current again, and replace the tasks on the new node.
         copies.swap(0, 1);
         copies[1].role = Role::LeftByPin;
         stored::set_copies(&mut volume, &pin.service, copies);
@@ -384,7 +389,8 @@ pub(crate) fn before_new_spec(
     Ok(())
 }
 
-/// Makes a node the final home of a replica, although no task has started there.
+/// Records a node as the confirmed location of a replica's data, although no task has started
+/// there.
 pub(crate) fn set_home(
     tx: &mut Tx,
     service: &Service,
@@ -404,7 +410,7 @@ pub(crate) fn set_home(
     }
 
     // Replace any task that still seems to run on the old node. The scheduler would otherwise
-    // record that node as the home again.
+    // record that node as the location of the data again.
     let mut tasks = tx.find::<Task>(By::Slot {
         service_id: service.id.clone(),
         slot: replica.slot,
@@ -413,7 +419,7 @@ pub(crate) fn set_home(
     tasks.iter().try_for_each(|task| mark_released(tx, task))
 }
 
-/// Builds the entry that records the node as the replica's home, as of this transaction.
+/// Builds the record that the replica's data is on this node, as of this transaction.
 fn new_home(
     tx: &Tx,
     replica: &Replica,
@@ -432,7 +438,7 @@ fn new_home(
     })
 }
 
-/// Returns the replica of a task that writes to local volumes.
+/// Returns a task's local volumes, if it writes to at least one.
 fn writer(task: &Task) -> Option<Replica> {
     Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
 }
@@ -444,7 +450,7 @@ enum Use {
     Running,
 }
 
-/// The stored state of the slot of a task that writes to local volumes.
+/// The stored volume locations and affinity settings of a replica that writes to local volumes.
 struct Slot {
     replica: Replica,
     policy: Policy,
@@ -530,7 +536,7 @@ impl Slot {
             return Ok(true);
         }
 
-        // In a scale-down to one replica, only the survivor gets a home.
+        // In a scale-down to one replica, only the surviving replica is tied to its node.
         let tasks = tx.find::<Task>(By::ServiceId(task.service_id.clone()))?;
         Ok(tasks
             .iter()
@@ -544,7 +550,8 @@ impl Slot {
             new.role = Role::Hint;
         }
 
-        // A home must be in at least one record even if all are full, so begin with the smallest.
+        // A stateful replica's node must be in at least one volume's record even if all are full,
+        // so begin with the smallest record.
         self.volumes.sort_by_key(|volume| volume.copies.len());
         for (position, volume) in self.volumes.iter_mut().enumerate() {
             let copies = stored::copies_of(volume, &new.service);
@@ -566,8 +573,9 @@ impl Slot {
     }
 }
 
-/// Returns the [`FirstTask`] entry of the current copy on the node, if that entry is obsolete
-/// because its task can no longer report a failed start. Keeping such an entry saves a write.
+/// Returns the stored reference to the task that first used the volume on this node, if that task
+/// can no longer report a failed start. The reference is then harmless, and keeping it saves a
+/// write.
 fn spent_first_task(
     tx: &Tx,
     copies: &[DataCopy],
@@ -583,7 +591,8 @@ fn spent_first_task(
     Ok(is_spent.then(|| first.clone()))
 }
 
-/// Returns a service's copies after `task` has used the volume on the node of `new`.
+/// Returns a volume's list of data locations with the node of `new` first, as `task` now uses it
+/// there.
 fn with_current(
     mut copies: Vec<DataCopy>,
     mut new: DataCopy,
@@ -592,7 +601,7 @@ fn with_current(
 ) -> Vec<DataCopy> {
     let position = copies.iter().position(|copy| copy.node_id == new.node_id);
     match event {
-        // The task starts on a node that does not have the current copy.
+        // The task starts on a node that does not have the volume's current data.
         Use::Start { is_pinned } if position != Some(0) => {
             new.first_task = Some(FirstTask {
                 id: task.id.clone(),
@@ -611,7 +620,8 @@ fn with_current(
                 };
             }
         }
-        // Another task may have written here, so this one's failure must not drop the copy.
+        // Another task may have written to the volume on this node, so the node must stay recorded
+        // even if this task fails to start.
         _ => {
             let old = position.map(|at| &copies[at]);
             new.since = old.map_or(Since::Unknown, |old| old.since.max(Since::Unknown));

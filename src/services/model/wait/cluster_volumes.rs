@@ -35,6 +35,7 @@ pub(super) fn of_assigned(view: &ReadTx, task: &Task) -> Result<Option<Found>, S
         return Ok(None);
     };
 
+    // A node that may have a stale mount must unmount the volume before it is attached again.
     if state::is_in_state(&volume, &task.node_id, State::PendingNodeUnpublish)
         && let Some(node) = view.get::<Node>(&task.node_id)?
     {
@@ -172,7 +173,7 @@ struct Candidate<'a> {
     claim: &'a Claim,
     volume: Arc<Volume>,
     obstacle: Obstacle,
-    /// The node that has the volume, if that is part of the cause.
+    /// The node on which the volume is attached or in use, if that is why it is unavailable.
     holder: Option<Arc<Node>>,
 }
 
@@ -223,6 +224,7 @@ impl Candidate<'_> {
             node: node.clone(),
         };
 
+        // The remedy depends on who must act: the driver, the node, or a task that uses the volume.
         if state == Some(State::PendingUnpublish) {
             return Ok(repair_driver(&self.volume));
         }
@@ -282,7 +284,8 @@ fn closest_candidate<'a>(
         let refusals = nodes
             .iter()
             .map(|node| claims::check(&volume, users.iter(), claim.is_writer, node).err());
-        // `None` sorts first, so the minimum is a refusal only if every node refuses.
+        // Report the volume only if no node can mount it. A node that can yields `None`, which
+        // sorts first.
         let Some(refusal @ (_, holder_id)) = refusals.min().flatten() else {
             return Ok(None);
         };
@@ -313,6 +316,7 @@ pub(crate) fn repair_driver(volume: &Volume) -> Vec<Remedy> {
     };
     let id = failed.node_id.clone();
 
+    // The call may have failed because the node is outside the volume's zone.
     let keys: BTreeSet<_> = volume
         .volume_info()
         .accessible_topology

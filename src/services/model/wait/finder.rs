@@ -97,6 +97,8 @@ impl<'a> Waits<'a> {
                     return;
                 }
 
+                // Tasks with the same state, errors and revision form a group. Those that their
+                // node holds up are also grouped by node.
                 let is_node_at_fault = is_slow(task, stage == Stage::UnreachableNode, self.now);
                 let key = (
                     stage,
@@ -133,7 +135,8 @@ impl<'a> Waits<'a> {
         let mut slot_wait = None;
         let mut old = None;
         if let Some(slot) = Slot::of(self.view, task)? {
-            // The slot's rules do not delay allocation and scheduling, unless the task is deferred.
+            // Ask what the orchestrator waits for. Before a task has a node, that matters only if
+            // the orchestrator keeps the task from being scheduled.
             if task::observed_state(task) >= ASSIGNED || TaskFacts::is_deferred(task) {
                 slot_wait = self.slot_wait(&slot, task)?;
             }
@@ -172,6 +175,7 @@ impl<'a> Waits<'a> {
             remedies.extend(diagnosis::leave(editable, home));
         }
 
+        // A replica that waits for its data causes no outage if the disruption budget can spare it.
         let is_tolerated = matches!(cause, Cause::Home(..))
             && budget::limit(&service).is_some_and(|limit| limit < task::replicas(&service))
             && Shortage::without(self.view, &service, task, None, self.now)?.is_none();
@@ -203,6 +207,8 @@ impl<'a> Waits<'a> {
             return Ok(None);
         };
 
+        // If the command's task cannot start, report why. Otherwise the service waits for it to
+        // end.
         let cause = if release::is_awaited(&job, service) && task::is_runnable(&task) {
             Cause::ReleaseCommand
         } else {
@@ -239,7 +245,8 @@ impl<'a> Waits<'a> {
         since.map_or(Duration::ZERO, |since| time::elapsed(since, self.now))
     }
 
-    /// Returns the reason why [`slot::next()`] makes the task wait, if it does.
+    /// Returns the orchestrator's reason for making the task wait, if it has one, with the
+    /// remedies.
     fn slot_wait(&self, slot: &Slot, task: &Task) -> Result<Option<Found>, StoreError> {
         let mut input = Input::new(self.now, Request::Continue);
         input.readiness = Some(&self.readiness);
@@ -327,6 +334,7 @@ impl<'a> Waits<'a> {
             return Ok((Cause::Room { service }, vec![explain]));
         }
 
+        // Examine the nodes, unless earlier tasks have used up the limit on that work.
         let mut holders = Vec::new();
         let mut remedies = Vec::new();
         if self.examined_nodes.get() < EXAMINED_NODES_MAX {
@@ -522,7 +530,7 @@ fn waiting_since(task: &Task, cause: &Cause) -> Option<Timestamp> {
     since.or(task.meta().created_at)
 }
 
-/// Returns the remedies for a cause that the rules of a slot have given.
+/// Returns the remedies for a wait that the orchestrator imposes, such as for a dependency.
 fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
     match cause {
         Cause::Predecessor { node, .. } => {

@@ -34,7 +34,7 @@ use crate::api::time;
 use crate::api::types::{Node, Task, TaskState};
 pub(crate) use finder::Waits;
 
-/// A cause and its remedies.
+/// The reason why a task is not running, and what the operator can do about it.
 type Found = (Cause, Vec<Remedy>);
 
 /// Time that a task may wait for the allocator or the scheduler.
@@ -50,17 +50,17 @@ const NAMED_TASKS_MAX: usize = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum Stage {
-    /// Waiting for addresses or ports.
+    /// The task waits for addresses or ports.
     Allocation,
-    /// Waiting for a node.
+    /// The task waits for the scheduler to choose a node.
     Scheduling,
     /// Waiting for the restart delay or for its predecessor (the task that it replaces) to stop.
     #[strum(serialize = "start delay")]
     StartDelay,
-    /// Being prepared or started by its agent.
+    /// The node's agent is preparing or starting the task.
     #[strum(serialize = "node")]
     Starting,
-    /// On a node that is not ready or was removed.
+    /// The task is on a node that is not ready or was removed.
     #[strum(serialize = "unreachable node")]
     UnreachableNode,
     Running,
@@ -160,7 +160,8 @@ pub(crate) enum Cause {
 pub(crate) enum HomeFault {
     Outage(Outage),
     Constraints,
-    /// Another filter rejects the node. If it lacks room, `holders` are the tasks that take it up.
+    /// The node with the data is up and meets the constraints, but fails another scheduling filter.
+    /// If it lacks resources, `holders` are the tasks that use them.
     Unfit {
         holders: Vec<Arc<Task>>,
     },

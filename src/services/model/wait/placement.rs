@@ -103,6 +103,7 @@ pub(super) fn holders(
         _ => &[],
     };
 
+    // Measure what each other task takes of what is lacking. A host port counts most.
     let shares = |other: &Task| {
         let reserved = task::reservations(other);
         let has_port = host_ports(other)
@@ -195,7 +196,8 @@ fn move_away(mut nodes: Nodes, from: NodeIndex, tasks: &[&Arc<Task>]) -> Option<
     Some(nodes)
 }
 
-/// Returns a remedy for each reason for which nodes were rejected. `only` is the [`only_node`].
+/// Returns a remedy for each reason for which nodes were rejected. `only` is the node to which the
+/// task is bound, if it can run on just one.
 pub(super) fn remedies(survey: &Survey, spec: &TaskSpec, only: Option<&Node>) -> Vec<Remedy> {
     let groups = survey.rejections.iter().take(text::REASONS_MAX);
     groups
