@@ -59,6 +59,8 @@ async fn send_lines(
     // The read position in each task's output.
     let mut positions = BTreeMap::new();
     loop {
+        // Poll the selected tasks. The positions are rebuilt each round, which forgets removed
+        // tasks.
         let mut outputs = worker.outputs();
         outputs.retain(|output| selects(&selector, &output.context));
         let previous = std::mem::take(&mut positions);

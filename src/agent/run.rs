@@ -122,6 +122,8 @@ impl SessionLoop {
             Err(end) => return Ok(end),
         };
 
+        // Registering resets the backoff, unless the previous session failed soon after it began.
+        // Sessions that keep failing thus keep backing off.
         self.session_id.clone_from(&session.id);
         if !self.failed_quickly {
             self.backoff = Duration::ZERO;

@@ -146,6 +146,8 @@ impl Tasks {
     ) -> Vec<Arc<str>> {
         let changes = task_changes(changes);
         let mut removed: Vec<Arc<str>> = Vec::new();
+
+        // A complete set implicitly removes every task that it does not list.
         if kind == AssignmentKind::Complete {
             let unlisted = self.entries.extract_if(|id, _| !changes.contains_key(id));
             removed.extend(unlisted.map(|(id, _)| id));
@@ -157,6 +159,7 @@ impl Tasks {
                 continue;
             }
 
+            // A known task keeps its local status, and its desired state never moves backwards.
             let entry = self.entries.entry(id.clone()).or_insert_with(|| Entry {
                 desired_state: task.desired_state,
                 status: task.status().clone(),

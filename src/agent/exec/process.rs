@@ -171,6 +171,7 @@ impl Process {
             )
         }));
 
+        // On a stop, send the stop signal, and kill the process if it outlasts its grace period.
         if self.stop.run_until_cancelled(child.wait()).await.is_none() {
             // The child has not been reaped, so its ID cannot have been reused.
             rustix::process::kill_process(pid, self.spec.stop_signal)?;
