@@ -63,9 +63,12 @@ impl Decoder for Position {
     type Item = Bytes;
     type Error = io::Error;
 
+    /// Returns the next bytes for the HTTP parser: rewritten lines of a request head, or an
+    /// unchanged part of a body.
     fn decode(&mut self, input: &mut BytesMut) -> io::Result<Option<Bytes>> {
         let mut head = Vec::new();
         loop {
+            // Pass a body through, once the head before it has been returned.
             if let Position::Body { bytes_left } = *self {
                 if !head.is_empty() || input.is_empty() {
                     input.reserve(BODY_READ_BYTES);
@@ -76,6 +79,8 @@ impl Decoder for Position {
                 return Ok(Some(input.split_to(count as usize).freeze()));
             }
 
+            // An overlong query is processed parameter by parameter, so that it need not be
+            // buffered.
             if let Position::Parameter | Position::Dropped = *self {
                 if self.shorten_query(input, &mut head).is_break() {
                     break;
@@ -90,6 +95,7 @@ impl Decoder for Position {
                 continue;
             }
 
+            // Copy any other line once it is complete. An overlong line is left to the HTTP parser.
             match input.iter().position(|byte| *byte == b'\n') {
                 Some(end) => self.copy_line(&input.split_to(end + 1), &mut head),
                 None if input.len() > LINE_BYTES_MAX => *self = Position::in_body(UNKNOWN_LENGTH),
@@ -113,6 +119,8 @@ impl Position {
         let end = input.iter().position(|byte| b"& \n".contains(byte));
         let is_kept = matches!(self, Position::Parameter)
             && is_known_parameter(&input[..end.unwrap_or(input.len())]);
+
+        // The parameter is incomplete. Wait for the rest, unless it is already too long to buffer.
         let Some(end) = end else {
             if input.len() <= SHORT_LINE_BYTES_MAX {
                 return ControlFlow::Break(());
@@ -133,6 +141,7 @@ impl Position {
             out.push(b'&');
         }
 
+        // Any separator but `&` ends the query.
         if input.starts_with(b"&") {
             input.advance(1);
             *self = Position::Parameter;

@@ -146,6 +146,7 @@ impl Recorder {
         // Skip the past events even if replaying them failed, so that they cannot block new ones.
         self.index = self.index.max(replay_end);
 
+        // The changes to resume from are no longer available, so start afresh in the next run.
         if let Err(error) = &result
             && error.code() == Code::OutOfRange
         {
@@ -210,6 +211,8 @@ impl Recorder {
             _ => return None,
         };
 
+        // Docker's events list the changed values. If the change lacks the old object, compare with
+        // the values last seen.
         let last_seen = self.tracked.remove(&id);
         let old = change.old_object.and_then(|old| old.object);
         let before = old.as_ref().map(tracked_values).or(last_seen);
@@ -367,6 +370,7 @@ fn differences(before: &TrackedValues, after: &TrackedValues) -> BTreeMap<String
     attributes
 }
 
+/// Returns the values whose changes Docker reports in an event's attributes.
 fn tracked_values(object: &Object) -> TrackedValues {
     let mut values = BTreeMap::new();
     let mut set = |key, value: Option<&str>| values.extend(value.map(|value| (key, value.into())));

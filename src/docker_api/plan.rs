@@ -44,6 +44,7 @@ pub(crate) fn restrict(
     (restricted, log)
 }
 
+/// Serves a request of a planned deploy, and records its warnings and failures for the report.
 async fn serve(
     router: Router,
     engine: Option<Upstream>,

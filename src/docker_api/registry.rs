@@ -91,6 +91,7 @@ pub async fn check_login(
         Err(error) => error,
     };
 
+    // The registry gave no verdict. If the Engine gets none either, report the first error.
     let address = server_address(&domain);
     let login = json!({ "username": username, "password": password, "serveraddress": address });
     match with_timeout(engine.post("/auth", Some(login))).await {
@@ -138,6 +139,8 @@ impl Repository {
         let build = blocking(|| builder.user_agent("swarmd").build());
         let client = build.await.map_err(internal_error)?;
 
+        // Ask the API's root how to authenticate. Only a registry on loopback may fall back to
+        // plain HTTP.
         let mut base = format!("https://{host}/v2/");
         let mut ping = client.get(&base).send().await;
         if ping.is_err() && is_loopback(host) {
@@ -145,6 +148,7 @@ impl Repository {
             ping = client.get(&base).send().await;
         }
 
+        // Exchange the credentials for a token, if the registry asks for one.
         if let Some(request) = token_request(&client, &ping.map_err(internal_error)?, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
@@ -242,6 +246,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
     let id = id.map_or("latest", String::as_str);
     let bytes = repository.get("manifests", id).await?;
 
+    // Compute the digest from the bytes, so that the registry cannot pass off another manifest.
     let digest = format!(
         "sha256:{}",
         HEXLOWER.encode(digest(&SHA256, &bytes).as_ref())
@@ -252,6 +257,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
         )));
     }
 
+    // An index lists its platforms. A single image names its platform in its config blob.
     let document: Value = parse(&bytes)?;
     let (default_type, platforms) = if let Some(entries) = document["manifests"].as_array() {
         let platforms = entries.iter().filter_map(|e| platform(&e["platform"]));

@@ -178,6 +178,7 @@ impl Restricted {
         let mut request = rebuild::head(&head)?;
         request.extensions_mut().insert(origin);
 
+        // Rate-limit writes by their size, and log requests by their number.
         if route == Route::Write {
             let body = rebuild::body(body).await?;
             self.write_pace.charge(body.len().max(WRITE_BYTES_MIN));
@@ -188,6 +189,7 @@ impl Restricted {
             self.log_pace.wait().await;
         }
 
+        // The Engine knows nothing of roles, so filter its objects and events on the way back.
         let respond = async {
             let Ok(response) = self.router.clone().oneshot(request).await;
             match route {

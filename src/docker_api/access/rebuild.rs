@@ -120,6 +120,7 @@ fn check_filters(filters: &Filters) -> Result<()> {
             .filter(|value| value.contains(['\\', '[', '(', '*', '+', '?', '|']));
         check(&filter, patterns.count(), "patterns", FILTER_PATTERNS_MAX)?;
 
+        // Counted repetitions and Unicode classes compile to large programs, so none are allowed.
         let costly = values.iter().filter(|value| {
             ["{", r"\p", r"\P"]
                 .iter()

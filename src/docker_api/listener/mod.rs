@@ -278,6 +278,7 @@ async fn serve_connection(
         return;
     };
 
+    // Handlers find the caller and the server's shutdown state in each request's extensions.
     let router = server.router.clone();
     let tunnels = server.tunnels.clone();
     let draining = server.draining.clone();
@@ -295,6 +296,7 @@ async fn serve_connection(
         .max_buf_size(server.buffer_bytes)
         .serve_connection(TokioIo::new(escape::request_lines(stream)), service);
 
+    // At shutdown, let the current request finish.
     let mut connection = pin!(connection.with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,

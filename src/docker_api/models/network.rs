@@ -64,6 +64,7 @@ impl Fields for NetworkResource {
         }
         w.always("EnableIPv6", &spec.ipv6_enabled);
 
+        // Show the allocated subnets, or the requested ones until they are allocated.
         w.object("IPAM", |w| {
             let ipam = network.ipam.clone().or(spec.ipam).unwrap_or_default();
             let driver = ipam.driver.unwrap_or_default();

@@ -114,6 +114,8 @@ pub(crate) fn merge_cluster_spec(spec: &mut ClusterSpec, input: Input) -> Result
     }
     let annotations = spec.annotations.get_or_insert_default();
     annotations.name = "default".into();
+
+    // Empty labels and a limit of zero are valid values, so ask the JSON whether they were sent.
     if input.field("Labels").is_set() {
         annotations.labels = labels;
     }

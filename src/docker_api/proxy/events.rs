@@ -32,6 +32,8 @@ const MAX_LIMITED_REPLAY_BYTES: usize = 512 << 10;
 /// A stream of events, each a line of JSON. An error means that its source broke off.
 type Events = BoxStream<'static, io::Result<String>>;
 
+/// Merges the events of the cluster and the Engine into one stream. Fails if either refuses the
+/// request.
 pub(crate) async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
     let call = Call::read(request).await?;

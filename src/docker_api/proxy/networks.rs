@@ -54,6 +54,7 @@ pub(crate) async fn resolve_local_targets(
         .await?
         .json()?;
 
+    // Look up only the targets that have the form of an Engine's network ID.
     for path in ["/TaskTemplate/Networks", "/Networks"] {
         let attachments = spec.pointer_mut(path).and_then(Value::as_array_mut);
         for attachment in attachments.into_iter().flatten().take(LOCAL_LOOKUPS_MAX) {

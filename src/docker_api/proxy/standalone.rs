@@ -71,6 +71,8 @@ struct Proxy {
 
 impl Proxy {
     async fn route(self, mut request: Request) -> Result<Response> {
+        // Requests for the Engine alone must work whatever the manager's state, so they skip the
+        // probe.
         let route = Route::of(request.method(), request.uri());
         let timeout = match route {
             Route::Engine => return self.engine.forward(request).await,
@@ -92,6 +94,8 @@ impl Proxy {
         let user = user.unwrap_or(HeaderValue::from_static("unknown"));
         request.headers_mut().insert(USER_HEADER, user);
 
+        // Forwarding consumes the request, so keep what is needed to repeat it if the manager is
+        // lost meanwhile.
         let method = request.method().clone();
         let uri = request.uri().to_string();
         let credential = request.headers().get(AUTH_HEADER).cloned();
@@ -113,6 +117,8 @@ impl Proxy {
         }
     }
 
+    /// Serves as much of a request as the Engine can alone, so that local containers stay
+    /// manageable.
     async fn route_without_manager(
         self,
         route: Route,

@@ -136,6 +136,8 @@ impl Upstream {
         if let Some(unit) = &self.unit {
             self.check_started(unit).await?;
         }
+
+        // Each request gets its own connection, since it may turn into a tunnel.
         let stream = UnixStream::connect(&self.socket)
             .await
             .map_err(|e| self.unreachable(e))?;
@@ -143,6 +145,7 @@ impl Upstream {
         let (mut sender, connection) = handshake.await.map_err(|e| self.unreachable(e))?;
         tokio::spawn(connection.with_upgrades());
 
+        // Take the client's side of a possible upgrade before the request is given away.
         let tunnels: TaskTracker = request.extensions_mut().remove().unwrap_or_default();
         let client = hyper::upgrade::on(&mut request);
         // Older clients send the socket path as `Host`, which the Engine's HTTP server rejects.

@@ -122,6 +122,7 @@ async fn remove(backends: &Backends, name: &str, request: Request) -> Result<Res
         }
     }
 
+    // If a local volume has matched, remove a cluster volume only if it has exactly this name.
     match ask_cluster(backends, &path).await {
         Ok(volume) if is_absent || volume["Name"] == name => {
             backends.swarm_request(Method::DELETE, &uri).await

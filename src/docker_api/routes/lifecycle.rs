@@ -32,6 +32,8 @@ pub(crate) async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Respo
         _ => (COMMAND_TIMEOUT, "the operation completed. It"),
     };
 
+    // `init` and `join` run detached, so that neither the timeout nor a disconnect leaves them half
+    // done.
     let operation = async {
         match verb {
             "init" => {

@@ -53,6 +53,7 @@ fn subscribe(
     let container = container_of(Some(task))
         .ok_or_else(|| Error::internal("logs only supported on container tasks"))?;
 
+    // A terminal has only one output stream, so its lines are not framed.
     let format = Format {
         multiplexed: !container.tty,
         timestamps: call.flag("timestamps"),
@@ -74,6 +75,7 @@ fn subscribe(
         reader.next().await.map(|batch| Some((batch?, reader)))
     });
 
+    // The status line is sent before any logs, so an error must go into the stream.
     let chunks = batches.map(move |batch| {
         let mut out = Vec::new();
         match batch {

@@ -92,6 +92,8 @@ pub(crate) async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
         return Box::pin(lifecycle::serve(cx, call, verb)).await;
     }
 
+    // Networks are removed asynchronously. Wait for that, so that a deploy right after `docker
+    // stack rm` does not find the old ones.
     if let ("GET", ["networks"]) | ("POST", ["networks", "create"]) =
         (call.method.as_str(), &segments[..])
         && let Ok(client) = cx.client()

@@ -117,6 +117,7 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
             && wants_dangling != Some(is_ingress(network) || used_network_ids.contains(&network.id))
     });
 
+    // Filter each page on the blocking pool, since the client's patterns may be slow to match.
     let version = call.version;
     let pages = pages.and_then(move |page| {
         let is_listed = is_listed.clone();
@@ -156,6 +157,7 @@ pub(crate) async fn inspect(
 }
 
 pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
+    // The scope is checked while the body is at hand, but errors about the name take precedence.
     let (spec, scope_check) = read_body(call, |input| {
         let spec: NetworkSpec = input.decode()?;
         let scope_check = check_swarm_scope(&spec, input);
@@ -235,6 +237,7 @@ pub(crate) async fn prune(client: Option<Client>, call: &Call) -> Result<Respons
         _ => return Err(Error::invalid("more than one until filter specified")),
     };
 
+    // Try to remove every matching network, and let the manager refuse those in use.
     let mut deleted = Vec::new();
     if let Some(client) = client {
         let pages = client.pages(ListNetworksRequest::default()).await?;

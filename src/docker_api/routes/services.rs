@@ -23,6 +23,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
     let with_status = call.version.at_least(41) && call.strict_flag("status")?;
 
+    // The manager filters by ID, name and label. Mode and runtime are filtered here.
     let request = list_services_request::Filters {
         id_prefixes: filters.get("id").to_vec(),
         name_prefixes: filters.get("name").to_vec(),
@@ -39,6 +40,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
         })
     });
 
+    // Fetch the task counts with one call per page.
     let version = call.version;
     let views = services.and_then(move |page| {
         let mut control = client.control();
@@ -94,6 +96,7 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
         }
     };
 
+    // Complete the client's spec from the stored one, since an update replaces the whole spec.
     let mut spec = read_spec(&client, call).await?;
     let service = client.owned(client.service(reference).await?)?;
     let auth = registry_auth(call, &service)?;

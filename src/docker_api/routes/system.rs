@@ -128,6 +128,7 @@ impl Fields for Info {
             w.always(key, value);
         }
 
+        // If the cluster cannot be read, fall back to the managers that this node knows.
         let as_peer = |node: &Node| {
             Some(Peer {
                 addr: node.manager_status.as_ref()?.addr.clone(),
@@ -152,6 +153,7 @@ impl Fields for Info {
             )
             .collect();
 
+        // Failing to read the cluster is no error for a node that is not expected to.
         let state = &self.local.state;
         let error = match (state, &self.cluster) {
             (NodeState::Inactive | NodeState::Pending | NodeState::Worker, _) | (_, Ok(_)) => "",
@@ -185,6 +187,8 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     let filters = Filters::parse(call.param("filters"))?;
     let since = call.time("since")?;
     let until = call.time("until")?;
+
+    // Without either time, only new events are sent. With only `until`, all past ones are too.
     let wants_past = since.or(until).is_some();
     let since = since.or_else(|| until.is_none().then(time::now));
     let window = since.as_ref().map_or(i128::MIN, time::timestamp_nanos)
@@ -208,6 +212,7 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     let live =
         live.try_filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
 
+    // Send the past events, and then the live ones up to `until`.
     let lines = stream::iter(past)
         .map(io::Result::Ok)
         .chain(live.take_until(tokio::time::sleep(remaining)))

@@ -34,6 +34,7 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
         ..Default::default()
     };
 
+    // Clients may give names, but the manager filters by ID.
     for reference in filters.get("service") {
         rpc_filters
             .service_ids
