@@ -226,6 +226,8 @@ pub(crate) async fn obtain_certificate(
     credential: &JoinCredential,
     clock: &Clock,
 ) -> Result<IssuedCertificate, JoinError> {
+    // A renewal authenticates with the current certificate. A joiner has none, and only verifies
+    // the server.
     let key = PrivateKey::generate()?;
     let request = CertificateRequest {
         managers,
@@ -242,6 +244,7 @@ pub(crate) async fn obtain_certificate(
     };
     let certificate_pem = request.run().await?;
 
+    // Check that the certificate chains to the root and is for the new key.
     let chain = root
         .verify(&certificate_pem, clock.now())
         .map_err(|error| certificate_error(error, &certificate_pem))?;
@@ -255,6 +258,8 @@ pub(crate) async fn obtain_certificate(
         key,
     };
 
+    // A manager needs the cluster's unlock key now, so that its key is never written unencrypted
+    // under autolock.
     let kek = match subject.role {
         Some(Role::Manager) => {
             fetch_kek(managers, root, &cert_and_key, credential.epoch(), clock).await?
@@ -383,6 +388,8 @@ impl CertificateRequest<'_> {
             .node_id;
         self.managers.record_success(&address);
 
+        // A token request creates a node. Remember it, so that a retry only polls and creates no
+        // second one.
         if let JoinCredential::Token { .. } = self.credential {
             self.assigned_node_id = Some(node_id.clone());
         }

@@ -186,6 +186,7 @@ async fn load_create_or_join(options: &StartOptions) -> Result<SecurityConfig, S
         return load(options, key_file, root.clone(), cert_and_key);
     }
 
+    // A key that exists but cannot be read is an error, and no reason to create a new identity.
     match cert_and_key {
         Err(KeyFileError::InvalidKek(_)) => return Err(StartError::Locked),
         Err(error) if root.is_some() && !error.is_missing() => {
@@ -363,6 +364,7 @@ async fn join_cluster(
         }
     };
 
+    // With the root to verify the manager, it is safe to send the token.
     let credential = JoinCredential::Token {
         token: options.join_token.clone().unwrap_or_default(),
         availability: options.availability,

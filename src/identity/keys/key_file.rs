@@ -330,6 +330,7 @@ impl KeyFile {
         };
         let block = block.map_err(|error| self.key_error(error))?;
 
+        // Rewrap the other files that this KEK protects, while the old KEK is still known.
         if kek_changed {
             let kek_listeners = self.kek_listeners.lock().clone();
             for kek_listener in kek_listeners {
@@ -338,6 +339,7 @@ impl KeyFile {
             fail::fail_point!("kek::before_key");
         }
 
+        // Adopt the new keys in memory only once they are on disk.
         self.write_key(block, &deks, &kek)?;
         fail::fail_point!("kek::after_key");
         state.kek = kek;

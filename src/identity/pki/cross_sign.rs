@@ -61,6 +61,7 @@ pub(crate) fn request(
         .find(|extension| extension.extn_id == BasicConstraints::OID)
         .ok_or(IssueError::NotCa)?;
 
+    // A CSR has no field for extensions, and carries them in an `extensionRequest` attribute.
     let values = SetOfVec::try_from([Any::from_der(&extensions.to_der()?)?])?;
     let extension_request = Attribute {
         kind: EXTENSION_REQUEST,

@@ -178,6 +178,7 @@ pub(crate) fn node_certificate(
     // The fallback leaves room for the addition below.
     let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX / 4);
 
+    // A node is both a TLS server and a client, and never a CA.
     let usage: FlagSet<KeyUsages> = KeyUsages::DigitalSignature | KeyUsages::KeyEncipherment;
     let constraints = BasicConstraints {
         ca: false,
@@ -205,6 +206,7 @@ pub(crate) fn node_certificate(
         .collect::<Result<Vec<_>, _>>()?;
     extensions.push(extension(&SubjectAltName(dns_names), NON_CRITICAL)?);
 
+    // Backdate the certificate, so that peers whose clocks are behind accept it.
     let validity = start - LEAF_BACKDATE.as_secs() as i64..start + lifetime;
     let issuer = &ca.subject;
     sign_certificate(ca_key, issuer, &subject, public_key, validity, extensions)

@@ -142,6 +142,7 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     let label = std::str::from_utf8(line).ok()?.trim_end();
     let label = label.strip_suffix(DASHES)?;
 
+    // Headers end at the first line without a colon, which base64 never contains.
     let mut headers = Vec::new();
     loop {
         let (line, after) = split_line(rest);
@@ -161,6 +162,7 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
         return None;
     }
 
+    // The body may be a private key, so its copies are erased after use.
     let mut body = Zeroizing::new(rest[..end].to_vec());
     body.retain(|byte| !byte.is_ascii_whitespace());
     let der = Zeroizing::new(BASE64.decode(&body).ok()?);

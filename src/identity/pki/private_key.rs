@@ -244,7 +244,9 @@ impl PrivateKey {
         }
     }
 
+    /// Extracts the key's components from any of its encodings.
     fn material(&self) -> Result<Material<'_>, KeyError> {
+        // PKCS #8 wraps either of the other two forms. An RSA key needs no further parsing.
         let (ec, curve) = match self.form {
             KeyForm::Pkcs1 => return Ok(Material::Rsa { pkcs1: &self.der }),
             KeyForm::Sec1 => (self.der.as_slice(), None),
@@ -264,6 +266,7 @@ impl PrivateKey {
             }
         };
 
+        // The curve may be named by the wrapper or by the key itself.
         let key = EcPrivateKey::from_der(ec)?;
         let curve = curve.or(key.curve).ok_or(KeyError::Malformed)?;
         let public = key
