@@ -136,12 +136,14 @@ impl LockedServer {
         remote: SocketAddr,
         dir: &StateDir,
     ) -> Result<LockedServer, NodeError> {
+        // The store is unreadable while locked, so the status comes from plaintext files only.
         let (sender, keys) = mpsc::channel(1);
         let peers = remotes::load(&dir.state_json()).unwrap_or_default();
         let peers = peers.into_iter().map(|peer| peer.addr).collect();
         let collector =
             Collector::locked(static_status(dir.path()), peers, config.notifier.clone());
 
+        // The control socket accepts the unlock key.
         let routes = routes(LockedAdmin {
             dir: dir.path().to_owned(),
             started: Instant::now(),
@@ -149,6 +151,7 @@ impl LockedServer {
         });
         let control = serve_control_socket(config, routes.add_service(collector.server()))?;
 
+        // Tell peers and monitoring that this manager is locked, so that it is not taken for lost.
         let binding = Listeners::bind(config.metrics, config.ui);
         let cancel = control.stopping.clone();
         let remote = tokio::spawn(

@@ -74,6 +74,7 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
         "this manager has no raft data, and already joins at its next start"
     );
 
+    // Make sure that there is another manager to join through, before any data is given up.
     let join_addr = join_addr.map(addresses::with_default_port);
     let known = remotes::load(&dir.state_json()).unwrap_or_default();
     let (itself, others): (Vec<_>, Vec<_>) = known
@@ -150,6 +151,7 @@ pub fn salvage(
             verify(&salvaged, keys)?;
             let preview = preview(&salvaged, keys)?;
 
+            // The salvaged data needs a forced recovery, even if that flag has been used before.
             Marker::ForceFlagUsed.clear(&dir)?;
             let replaced = quarantine::replace(&dir, &salvaged)?;
             let original = copy
@@ -199,6 +201,7 @@ pub fn salvage_backup(
     let name_backup =
         |text: &str| text.replace(&*extracted.to_string_lossy(), &path.to_string_lossy());
 
+    // Rebuild the state from those files. Messages name the backup, not its temporary copy.
     let mut report = rebuild_backup(&backup, &source, &dir, keys).map_err(|error| {
         // A damaged key file can look like a wrong unlock key, so always name the damage too.
         let cause = name_backup(&format!("{error:#}"));
@@ -223,6 +226,7 @@ pub fn salvage_backup(
         .chain(report.faults.iter().map(|fault| name_backup(fault)))
         .collect();
 
+    // The database also holds the root CA, so damaged certificates can be made again.
     let is_damaged = |file: &str| damaged.iter().any(|name| name == file);
     if is_damaged("certificates/swarm-root-ca.crt") {
         restore_root_certificate(staging.path(), keys)?;
@@ -243,6 +247,7 @@ pub fn salvage_backup(
         ));
     }
 
+    // Verify the result. It stays in the staging directory until the caller commits it.
     let dir = StateDir::open(staging.path())?;
     verify(&dir, keys)?;
     let preview = preview(&dir, keys)?;
@@ -286,6 +291,7 @@ fn rebuild_backup(
 ) -> anyhow::Result<Report> {
     let ring = data_keys(source, keys)?;
 
+    // Without a manifest, only the certificate tells whose backup this is.
     let Some((header, manifest)) = &backup.description else {
         let own = read_subject(source.path())
             .context("both the manifest and the certificate are damaged; restore another backup")?;
@@ -308,6 +314,7 @@ fn rebuild_backup(
     identity.created_unix_s = u64::try_from(header.created_unix_s).unwrap_or_default();
     let member = (identity, Epoch::new(manifest.epoch));
 
+    // The manifest says what the database should contain, which lets the salvage count its losses.
     let mut counts = TableCounts::default();
     for table in Table::ALL {
         *counts.of_mut(table) = manifest.objects.get(table.name()).copied().unwrap_or(0);
@@ -453,6 +460,7 @@ fn rebuild(
     quarantine::copy_files(&source.certificates(), &target.certificates())
         .context("cannot copy the certificates")?;
 
+    // Build an identity in case the log's is unreadable. Its time is shown as the age of the data.
     let written = last_write(source).and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
     let mut identity = Identity::new(0, &own.node_id, &own.organization, "");
     identity.created_unix_s = written.map_or(identity.created_unix_s, |age| age.as_secs());
@@ -463,6 +471,7 @@ fn rebuild(
     })?;
     drop(target);
 
+    // A demoted node has a worker's certificate, but needs a manager's to start with this data.
     if own.role != Some(Role::Manager) {
         renew_certificate(staging, None, keys, passphrases, &Clock::system())?;
     }

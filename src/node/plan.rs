@@ -111,6 +111,7 @@ async fn make_plan(
             .map_err(failed)?;
     }
 
+    // No real client is involved from here on, so delays and timeouts can be skipped.
     use_virtual_time();
     let mut report = runner.finish(&action, &log.missing_images).await?;
 
@@ -167,6 +168,7 @@ async fn serve_docker_api(
         control = control.with_plugins(Plugins::default().with_engine(Arc::new(engine.clone())));
     }
 
+    // Present the copy as a running manager, and allow only the requests of a deploy.
     let actor = Actor {
         node_id: setup.node_id.clone(),
         ..Default::default()

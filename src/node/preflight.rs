@@ -103,6 +103,9 @@ pub(crate) async fn check_join_flags(
     token: &JoinToken,
 ) -> Result<IdentityState, PreflightError> {
     let credentials = security.current();
+
+    // Ask the manager whether the stored identity conflicts with its cluster. Without a clear
+    // answer, the identity is kept.
     match tokio::time::timeout(PROBE_TIMEOUT, probe(security, addr, token)).await {
         Ok(Some(Conflict::OtherCluster)) => Err(PreflightError::OtherCluster {
             addr: addr.to_owned(),

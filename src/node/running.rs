@@ -70,6 +70,7 @@ impl Node {
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity, request)?;
 
+        // Create the certificate renewer first, because the manager needs its trigger.
         let (running, manager_rx) = watch::channel(None);
         let managers = NodeManagers {
             node_id: security.current().node_id().to_owned(),
@@ -80,6 +81,7 @@ impl Node {
         let renewer = Renewer::new(security.clone(), Arc::new(managers));
         let renew = renewer.trigger();
 
+        // Start the first manager here, so that its failure fails the node's start.
         let supervisor = Supervisor {
             config: config.clone(),
             state_dir: state_dir.clone(),
@@ -98,6 +100,8 @@ impl Node {
         fail::fail_point!("node::agent");
         tokio::spawn(renewer.run(cancel.clone()));
 
+        // Start the agent. It can use the local manager while that runs, and reports a new
+        // description whenever the credentials change.
         let dialer = Arc::new(NodeDialer {
             security: security.clone(),
             loopback_source: None,
@@ -122,6 +126,8 @@ impl Node {
             fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
         });
 
+        // From here on, background tasks follow the changes of the node's role, and start or stop
+        // the manager to match.
         let changes = ChangeHandler {
             security: security.clone(),
             renew,

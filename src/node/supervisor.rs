@@ -174,6 +174,8 @@ impl Supervisor {
         let usable = addresses::usable_addresses().map_err(NodeError::Interfaces)?;
         let configured = config.advertise_remote.as_deref();
         addresses::advertise(configured, config.listen_remote, &usable)?;
+
+        // Resolve the address again after binding, when the port is known even if 0 was configured.
         let remote = bind_remote(config.listen_remote).await?;
         let bound = remote.local_addr().unwrap_or(config.listen_remote);
         let advertise = addresses::advertise(configured, bound, &usable)?;
@@ -246,6 +248,8 @@ impl Supervisor {
     pub(crate) async fn run(self, mut initial: Option<Manager>) -> Result<(), NodeError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         while self.wait_for_role(Role::Manager).await {
+            // Take over the initial manager, or start one. A failed start is retried, unless the
+            // node turns out to be demoted or removed.
             let started = match initial.take() {
                 Some(manager) => Ok(manager),
                 None => self.start_handling_removal(StartReason::Later).await,
@@ -268,6 +272,8 @@ impl Supervisor {
             };
             backoff.reset();
 
+            // Withdraw the manager from its users before stopping it, so that they release its
+            // store.
             let reason = self.wait_for_stop(&manager).await;
             self.running.send_replace(None);
             let is_rolled_back = manager.member().status().is_rolled_back;

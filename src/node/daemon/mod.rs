@@ -199,6 +199,8 @@ impl Daemon {
         let (lifecycle, commands) = Lifecycle::channel();
         let engine = daemon.engine_socket.map(Upstream::engine);
 
+        // Serve each socket. All share one `Api`, but a listener with a limited role gets its own,
+        // smaller capacity.
         let mut api = None;
         let mut api_paths = Vec::new();
         let mut api_servers = Vec::new();
@@ -302,6 +304,7 @@ impl Daemon {
         Ok(())
     }
 
+    /// Chooses the phase in which the process starts, from its flags and the state directory.
     async fn first_phase(&self, mut flag: Option<RecoveryRequest>) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
@@ -320,12 +323,15 @@ impl Daemon {
             flag = None;
         }
 
+        // A forced recovery may have to restore a copied backup first.
         if flag.is_some()
             && let Some(archive) = self.find_archive().await?
         {
             self.restore_archive(archive, None).await?;
         }
 
+        // Without a node, wait for `init` or `join` if so configured. A locked node waits for its
+        // key.
         let settings = if locked::has_node(&self.state_dir) {
             Settings::load(&self.state_dir)?
         } else if self.wait_for_init && flag.is_none() {
@@ -499,6 +505,7 @@ impl Daemon {
             Phase::start(launch, reply, OnFailure::Keep).with_recovery(flag)
         };
 
+        // The key may arrive through the control socket or the Docker API.
         let next = loop {
             let command = tokio::select! {
                 Some(key) = server.wait_for_key() => break unlocked(key, None),
@@ -548,6 +555,8 @@ impl Daemon {
             tokio::select! {
                 started = &mut starting => started,
                 leave = self.wait_for_forced_leave() => {
+                    // The start may still succeed despite the cancellation. That node must be
+                    // stopped.
                     cancel.cancel();
                     let aborted = tokio::time::timeout(STOP_TIMEOUT, starting).await;
                     if let Ok(node) = aborted.context("timed out cancelling startup")? {
@@ -603,6 +612,8 @@ impl Daemon {
             config.availability = Availability::Drain;
         }
 
+        // Save the settings before the node gets its identity, so that a restart never finds a node
+        // without them.
         if let Ok(addr) = launch.check_advertise_addr() {
             launch.settings.record_advertised(addr.ip());
         }
@@ -642,6 +653,8 @@ impl Daemon {
             let _ = reply.send(Ok(Outcome::default()));
         }
 
+        // An existing node keeps its data, a failed recovery returns to the previous configuration,
+        // and a new node is erased.
         let awaits_recovery = failure.awaits_recovery;
         let is_recovery = matches!(on_failure, OnFailure::Resume(_));
         let next = match on_failure {
@@ -726,6 +739,7 @@ impl Daemon {
         on_ready: Option<Reply>,
         on_started: Option<Reply>,
     ) -> anyhow::Result<Phase> {
+        // Docker clients know a paired host by its Engine's node ID.
         let credentials = node.security().current();
         let engine_id = self.pairing.as_ref().and(launch.settings.engine_id.clone());
         let id = engine_id.unwrap_or_else(|| credentials.node_id().to_owned());
@@ -754,6 +768,7 @@ impl Daemon {
             reason = commands => reason,
         };
 
+        // Stop the node. The reason determines the next phase.
         self.set_state(NodeState::Pending);
         match reason {
             StopReason::Shutdown => {
@@ -797,6 +812,9 @@ impl Daemon {
     async fn serve_commands(&self, node: &Node, launch: &Launch) -> StopReason {
         while let Some((command, reply)) = self.next_command().await {
             let is_manager = node.security().current().role() == Role::Manager;
+
+            // An accepted command leaves the match early. A refused one yields its error, and the
+            // node keeps running.
             let error = match command {
                 Command::Leave { force: true } => {
                     if let Err(error) = node.demote().await {
@@ -809,6 +827,7 @@ impl Daemon {
                     Err(error) => unavailable(error),
                 },
                 Command::ForceNewCluster(options) if is_manager => {
+                    // Keep the current configuration too, to return to it if the recovery fails.
                     let launches = self.plan_restart(node, launch).and_then(|current| {
                         let forced = current.force_new_cluster(options)?;
                         Ok((forced, current))
@@ -972,6 +991,7 @@ fn listen<'a>(
         ListenAddress::Tcp(address, files) => return Listener::bind_tls(address, files.clone()),
     };
 
+    // With socket activation the socket is already open, and must be the configured one.
     let listener = match socket.inherited {
         Some(listener) => {
             let addr = listener.local_addr()?;

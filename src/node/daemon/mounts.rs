@@ -48,6 +48,8 @@ pub(crate) async fn check(
             continue;
         };
 
+        // A bind mount keeps the old socket file after that has been replaced. The container's
+        // mount table then shows it as deleted.
         let uri = format!("/containers/{}", text(&container["Id"]));
         // The container may exit at any time.
         let details = engine.get(&format!("{uri}/json")).await.unwrap_or_default();
@@ -58,6 +60,7 @@ pub(crate) async fn check(
             continue;
         };
 
+        // A former socket may still be served, so connect to it through the container's root.
         let name = text(&details["Name"]).trim_start_matches('/');
         let connected = UnixStream::connect(format!("{process}/root{target}")).await;
         let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);

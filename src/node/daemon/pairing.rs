@@ -319,6 +319,7 @@ impl Pairing {
             swarm = self.unlock(manager.clone()).await?;
         }
 
+        // Record what the Engine reports. It can be paired only once it has a node ID.
         let mut settings = Settings::load(&self.state_dir)?;
         settings.engine_data_root = Some(swarm.data_root.clone());
         settings.save(&self.state_dir)?;
@@ -333,6 +334,8 @@ impl Pairing {
             swarm.local_node_state
         );
 
+        // Collect what the leader stores about the pair. The join address is optional, so failing
+        // to read it is no error.
         let join_addr = self.join_addr(&swarm).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
             Some(JOIN_ADDR_UNKNOWN.to_owned())
@@ -352,6 +355,7 @@ impl Pairing {
             _ => Default::default(),
         };
 
+        // Ask the leader to record the pair.
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
             activate: settings.engine_joining,
@@ -376,6 +380,8 @@ impl Pairing {
             result => result.map(drop),
         };
 
+        // On success, finish the local part. Without a leader, a pair that was recorded earlier is
+        // merely unconfirmed.
         match paired {
             Ok(()) => {
                 let swarm_dir = swarm.data_root.join("swarm");
@@ -428,6 +434,7 @@ impl Pairing {
         if !swarm.is_inactive() && !self.should_join_again(swarm, advertised_ip).await? {
             return Ok(None);
         }
+
         let token = replacement_token(manager.clone(), local_addr, advertised_ip).await;
         if !swarm.is_inactive() {
             // If the leader does not answer, an Engine that was paired here before keeps its
@@ -438,6 +445,7 @@ impl Pairing {
                 return Ok(None);
             }
 
+            // Make the Engine leave only if it is sure to get a new certificate.
             let Some(token) = token? else {
                 return Ok(None);
             };
@@ -446,6 +454,8 @@ impl Pairing {
             return Ok(Some(token));
         }
 
+        // The Engine is in no swarm. Unless it replaces a restored node, it joins as an ordinary
+        // worker.
         check_can_sign(manager.clone()).await?;
         let Some(token) = token? else {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;

@@ -105,6 +105,8 @@ pub fn adopt_address(dir: &Path, managers: &[SocketAddr]) -> anyhow::Result<Adop
 
 /// `default_ip` is the address that `docker swarm init` would choose on this host.
 fn adopt(settings: &mut Settings, managers: &[SocketAddr], default_ip: Option<IpAddr>) -> Adopted {
+    // Prefer an address of this host at which the nodes already know a manager, then the saved
+    // address if it can work here, and then the default.
     let origin = managers.first().copied();
     let known = known_address(managers);
     let saved_ip = resolve(settings.advertise_addr.as_deref());

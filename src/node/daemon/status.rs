@@ -51,6 +51,8 @@ impl StatusTask<'_> {
         }
     }
 
+    /// Keeps the node's status in the Docker API in step with its role, its manager and the list of
+    /// managers.
     async fn publish_changes(&self) -> Infallible {
         let mut manager = self.node.watch_manager();
         let mut remotes = self.node.watch_remotes();
@@ -122,6 +124,7 @@ impl StatusTask<'_> {
                 tokio::time::sleep(START_POLL_INTERVAL).await;
             }
 
+            // Try to pair, and publish the result. Warn of bypassed plugins only when they change.
             let paired = self.pair(pairing).await;
             if paired.is_ok() {
                 let plugins = pairing.authorization_plugins();
@@ -135,6 +138,8 @@ impl StatusTask<'_> {
             }
             self.publish_pairing(paired.as_ref().err(), &bypassed_plugins);
 
+            // Retry forever, but let the waiting client go after a few failures, or at once if only
+            // the operator can help.
             if let Err(error) = paired {
                 let needs_operator = matches!(error.downcast_ref(), Some(PairError::CaKeyLocked));
                 let error = format!("{error:#}");
@@ -193,6 +198,8 @@ impl StatusTask<'_> {
             .node
             .manager()
             .map(|running| (running.channel.clone(), running.advertise()));
+
+        // Only a manager forms a pair. On a worker, the Engine just has to be in the swarm.
         let engine_id = match manager {
             Some((channel, addr)) => {
                 let node_id = self.node.security().current().node_id().to_owned();

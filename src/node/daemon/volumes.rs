@@ -95,6 +95,8 @@ impl VolumeChecker {
         }
     }
 
+    /// Returns whether this host has the data of an awaited volume. Registers a copied volume that
+    /// the Engine does not know yet.
     async fn has_data(&self, volume: &AwaitedVolume, path: &Path) -> anyhow::Result<bool> {
         let listed = match self.engine.get(&format!("/volumes/{}", volume.name)).await {
             Err(error) if error.status == StatusCode::NOT_FOUND => None,
@@ -124,6 +126,7 @@ impl VolumeChecker {
             };
         }
 
+        // An ordinary volume has arrived once its directory has files.
         let context = || format!("cannot read {}", path.display());
         if !has_files(path, &volume.name).await.with_context(context)? {
             return Ok(false);
