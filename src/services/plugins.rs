@@ -121,6 +121,7 @@ impl Plugins {
         Ok(stream)
     }
 
+    /// Asks the Engine for the socket of a plugin that it manages.
     async fn managed_socket(&self, name: &str, kind: PluginType) -> Result<PathBuf, ResolveError> {
         let name = name.to_owned();
         let Some(engine) = &self.engine else {
@@ -149,6 +150,7 @@ impl Plugins {
             return Err(ResolveError::Disabled(name));
         }
 
+        // The plugin chooses its socket's name, which therefore must be checked.
         let id = plugin["Id"].as_str().unwrap_or_default();
         let socket = interface["Socket"].as_str().unwrap_or_default();
         self.path(&format!("{id}/{socket}")).ok_or_else(|| {

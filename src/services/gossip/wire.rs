@@ -465,6 +465,8 @@ impl Decoder {
         Ok(decoder.messages)
     }
 
+    /// Decodes one message into `self.messages`. Compound, compressed and checksummed messages wrap
+    /// others, so both the depth and the count are bounded.
     fn decode(&mut self, plain: &[u8], depth: usize) -> Result<()> {
         let (kind, mut body) = plain.split_first().ok_or(WireError::Malformed)?;
         if depth > DEPTH_MAX || self.messages_left == 0 {
@@ -489,6 +491,8 @@ impl Decoder {
                 _ => return Ok(()),
             },
             COMPOUND => {
+                // The body is a one-byte count, a two-byte length for each part, and then the
+                // parts.
                 let count = usize::from(take(&mut body, 1)?[0]);
                 for length in take(&mut body, 2 * count)?.as_chunks().0 {
                     let part = take(&mut body, u16::from_be_bytes(*length).into())?;

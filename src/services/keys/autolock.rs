@@ -79,6 +79,8 @@ impl Autolock {
             Ok(KekChange::Unchanged) => {}
             Ok(KekChange::Locked) => {
                 tracing::info!("autolock enabled; restarting this manager requires the unlock key");
+
+                // The node's key has been on disk in plaintext, so replace it.
                 self.renewal.request();
             }
             Ok(KekChange::Replaced) => {

@@ -197,6 +197,8 @@ async fn start_all(
     for group in services.chunk_by(|_, next| !next.waits_for_earlier()) {
         let mut loading = Vec::new();
         let mut scan = SharedScan::default();
+
+        // Each service gets its own cancellation token, so that they can be stopped one by one.
         for service in group {
             let name = service.name();
             let cancel = CancellationToken::new();
@@ -221,6 +223,7 @@ async fn start_all(
                 .track_sync(|| scan.start(term.store.clone())),
         );
 
+        // A load may take long on a large store, so it fails only if it stops making progress.
         for (name, loaded, progress) in loading {
             let steps = || progress.steps() + scan_progress.steps();
             tokio::select! {

@@ -342,6 +342,7 @@ async fn event_loop<R: Reconciler>(
                 cooldown_end = finished + cooldown(finished - started);
                 match outcome {
                     Ok(outcome) => {
+                        // The reconciler must see its own writes before it learns the outcome.
                         if events.catch_up(reconciler, store.applied()).is_err() {
                             return Ok(LoopExit::Lagged);
                         }

@@ -150,6 +150,7 @@ impl Gauges {
             "Highest applied log index",
             status.applied_index as f64,
         )?;
+
         self.set(
             "swarm_raft_quorum_margin",
             "Further managers that may fail; negative without a healthy quorum",
@@ -165,6 +166,8 @@ impl Gauges {
             "1 if managers are known to hold different states",
             facts.states_differ(),
         )?;
+
+        // Only the leader knows the followers' lag.
         let set_lag = self.register(
             "swarm_raft_follower_lag_entries",
             "Committed entries that a follower lacks (leader)",

@@ -126,6 +126,7 @@ impl ServiceFacts {
         self.waits.iter().filter(|(_, wait)| wait.is_overdue())
     }
 
+    /// Collects the reasons for which the service's release command and tasks are waiting.
     fn read_waits(
         &mut self,
         view: &ReadTx,
@@ -150,6 +151,7 @@ impl ServiceFacts {
             return Ok(());
         }
 
+        // Count all pending tasks, but keep only the most urgent waits.
         for (count, task) in waits.groups(&self.service, nodes)? {
             let Some(wait) = waits.of(&task)? else {
                 continue;
@@ -210,6 +212,8 @@ impl WorkloadFacts {
             ..Default::default()
         };
 
+        // A pair is listed once, as its Engine. Down workers are counted by network, since they
+        // still hold addresses there.
         let nodes = Nodes::read(view)?;
         for node in nodes.iter().filter(|node| pair::engine_id(node).is_none()) {
             let facts = node_facts(node);
@@ -353,6 +357,8 @@ fn service_facts(
     let revoked = revoked_secret(view, service.previous_spec().task(), service.spec())?;
     facts.revoked_secret = revoked.map(str::to_owned);
 
+    // The detailed scan reads every task, so run it only if the counts or a rollout suggest
+    // trouble.
     let starting_or_exited = counts.sum(|desired, state| match state {
         FAILED | REJECTED => true,
         COMPLETE => !is_job,

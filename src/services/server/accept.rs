@@ -294,6 +294,8 @@ impl Acceptor {
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<Accepted> {
+        // Addresses from which a manager has connected have their own quota, so that a flood of
+        // other handshakes cannot lock managers out.
         let holder = Holder::address(address.ip());
         let is_from_manager = self.manager_addresses.lock().contains(&address.ip());
         let handshakes = if is_from_manager {

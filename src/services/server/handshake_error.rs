@@ -58,6 +58,7 @@ pub(crate) fn report(error: &io::Error, from: &str) {
         failures.with_label_values(&[label]).inc();
     }
 
+    // Anyone can cause these failures, so rate-limit the warning.
     let mut last_logged = LAST_LOGGED.lock();
     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
         *last_logged = Some(Instant::now());

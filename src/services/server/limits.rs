@@ -189,6 +189,7 @@ impl Call {
             buffered: self.method.buffered.empty_permit(self.holder.clone()),
         };
 
+        // A single request is received and checked in full before the service sees it.
         if !self.method.auth.client_stream {
             let message = messages.next().await?.unwrap_or_default();
             messages.expect_end().await?;
@@ -274,6 +275,7 @@ impl Messages {
             return Ok(None);
         }
 
+        // The gRPC prefix is a compression flag and a four-byte length.
         let limits = self.call.method.limits;
         let mut message = Vec::new();
         self.read(&mut message, PREFIX_BYTES).await?;
@@ -293,6 +295,9 @@ impl Messages {
         if self.call.holder.is_none() && length <= limits.items {
             return Ok(Some(message.into()));
         }
+
+        // A short message with many list items can decode to a large one, so estimate its decoded
+        // size from their number.
         let request_type = &self.call.method.request_type;
         let items = count_items(
             request_type,

@@ -122,6 +122,8 @@ pub async fn serve(
     // Connections run in their own tasks, which must also end if this one is aborted.
     let _close_on_abort = close_all.clone().drop_guard();
 
+    // Build the layers from the inside out. A request passes metrics, authorization, limits and the
+    // proxy, in that order.
     let backlog = proxy.as_ref().map(|proxy| proxy.backlog.clone());
     let inner = routes.prepare();
     let inner = Limited::new(BoxCloneSyncService::new(Proxied { proxy, inner }));
@@ -158,6 +160,8 @@ pub async fn serve(
             hyper::service::Service::call(&service, request.map(Body::new))
         });
 
+        // Serve each connection in its own task. The work of an untrusted client takes turns, so
+        // that it cannot crowd out others.
         let serve_connection = async move {
             let transport = TokioIo::new(accepted.transport);
             let turns = if limits.is_trusted {
@@ -190,6 +194,7 @@ pub async fn serve(
         tasks.spawn_on(serve_connection, &accepted.runtime);
     }
 
+    // Stop accepting, and wait for the open connections to drain.
     drop(incoming);
     tasks.close();
     tasks.wait().await;

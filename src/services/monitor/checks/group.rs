@@ -47,6 +47,7 @@ pub(super) fn no_leader(checks: &Checks<'_>) -> (Kind, String, Vec<ManagerRemedy
         return (Kind::ManagerCutOff, cause.to_owned(), fix);
     }
 
+    // A majority may be reachable and still elect nobody, if it depends on a diverged manager.
     let quorum = QuorumStatus::from(raft);
     let mut voters = raft.members.iter().filter(|member| !member.learner);
     if quorum.has_quorum()
@@ -88,6 +89,7 @@ pub(super) fn no_leader(checks: &Checks<'_>) -> (Kind, String, Vec<ManagerRemedy
         (Kind::QuorumLost, "the managers have no quorum", Vec::new())
     };
 
+    // A known obstacle, such as a locked manager, has a remedy that replaces the general ones.
     if !quorum.has_quorum() {
         fix.extend([StartMissing, Recover]);
     }
@@ -167,6 +169,8 @@ pub(super) fn check_member(checks: &mut Checks<'_>, member: &MemberStatus) {
     let manager = format!("manager {name} at {addr}");
     let is_other_side = raft.split_brain.iter().any(|peer| peer.addr == *addr);
 
+    // Report the member's fault. Plain unreachability is left out if a split brain or a broken link
+    // already explains it.
     match member.fault() {
         Fault::None if member.reachable || member.learner || is_other_side => {}
         Fault::None if is_beyond_broken_link(checks, member) => {}
@@ -181,6 +185,8 @@ pub(super) fn check_member(checks: &mut Checks<'_>, member: &MemberStatus) {
             } else {
                 ManagerRemedy::Start { unit }
             })];
+
+            // A demotion is a write, so suggest it only if there is a leader.
             if raft.leader_raft_id != 0 {
                 let id = member.host_id.clone();
                 fix.push(Remedy::DemoteNode { id });

@@ -263,6 +263,7 @@ impl Checks<'_> {
         listed.sort_unstable();
         let mut findings: Vec<Finding> = listed.into_iter().map(finding).cloned().collect();
 
+        // Summarize the rest of each check's findings in one.
         for (check, all) in by_check {
             if let Some(omitted @ [first, ..]) = all.get(FINDINGS_PER_CHECK_MAX..) {
                 findings.push(Finding {

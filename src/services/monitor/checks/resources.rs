@@ -44,6 +44,8 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
             continue;
         }
 
+        // The remedy depends on the node's role. If a pair's manager is reachable, only its Engine
+        // is down.
         let down = NodeRef {
             id: id.clone(),
             name: node.name.clone(),

@@ -91,6 +91,8 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
         Report::Logs
     };
 
+    // Report a crash loop. A task that succeeds and is restarted after a long delay is a periodic
+    // job, not a crash.
     let scan = &service.scan;
     let object = &service.service;
     let delay = object.spec().task().restart().delay;
@@ -124,6 +126,8 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
         finding.task_error = failures.error.clone();
     }
 
+    // Report replicas that the restart policy has given up, unless the service has only just
+    // changed.
     let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
     let failed = scan
         .abandoned
@@ -159,6 +163,7 @@ fn check_schedule(checks: &mut Checks<'_>, service: &ServiceFacts) {
         checks.add(Kind::JobMissed, Warning, name, message, fix(Report::Ps));
     }
 
+    // No scheduled time runs twice, so a last run in the future blocks all runs before it.
     let now = time::from_unix(checks.facts.workload.now);
     if time::is_future(time::from_unix(state.served), now)
         && service.next_run.is_some_and(|next| next <= state.served)
@@ -186,6 +191,8 @@ fn check_dependencies(checks: &mut Checks<'_>, service: &ServiceFacts) {
 
 fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
     for (count, wait) in service.overdue_waits() {
+        // Each cause has its own kind of finding. If a node does not accept its task, the finding
+        // is about that node.
         let mut subject = service.name().to_owned();
         let kind = match &wait.cause {
             Cause::Home(..) | Cause::NoHome(_) | Cause::AwaitedVolume(_) | Cause::SilentHome(_) => {
@@ -220,6 +227,8 @@ fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
     }
 }
 
+/// Reports an update or rollback that is paused, is stuck, or has ended with old replicas still
+/// running.
 fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
     if service.rollout().is_none() && service.earlier.is_none() {
         return;
@@ -236,6 +245,7 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
     let delay_secs = Policy::of(&service.service, /* slots */ 1).delay.as_secs() as i64;
     let is_held = Workload::of(&service.service).hold.is_some();
 
+    // The way out of an update is a rollback, and the way out of a rollback is a new update.
     let (kind, remedy) = match state {
         Phase::RollingBack | Phase::RollbackPaused | Phase::RolledBack => (
             "rollback",
@@ -251,6 +261,7 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
         ),
     };
 
+    // Find the cause. A rollout that is merely slow has none, and is not reported.
     let overdue = service
         .overdue_waits()
         .filter(|(_, wait)| !wait.is_for_command())
@@ -278,6 +289,8 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
     if let Some(earlier) = &service.earlier {
         message += &format!("; still {earlier}");
     }
+
+    // Suggest how to investigate, and then the way out.
     let mut fix = if has_command_failed {
         let job = release::job_name(name);
         Vec::from(investigate(&job, Report::Logs, Retry::Deploy))
@@ -298,6 +311,7 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
         fix.push(remedy);
     }
 
+    // Attach the error that has paused the rollout.
     let finding = checks.add(Kind::UpdateBlocked, Warning, name, message, fix);
     if has_command_failed {
         // A command that never started, as with a mistyped image, has no log.

@@ -9,6 +9,8 @@ use crate::services::monitor::facts::Manager;
 use crate::services::monitor::kinds::Kind;
 
 pub(super) fn check_split_brain(checks: &mut Checks<'_>) {
+    // Report the most serious peer: one with the same node ID first, and one that was merely left
+    // behind last.
     let facts = checks.facts;
     let others = facts
         .managers()
@@ -58,6 +60,7 @@ fn same_node_remedy(checks: &Checks<'_>) -> Option<ManagerRemedy> {
         return None;
     }
 
+    // Turn off the host on the side that is not kept.
     let reason = describe_keep_reason(other.keep_reason())?;
     if !other.keep {
         return Some(ManagerRemedy::TurnOffSameNode {

@@ -160,6 +160,8 @@ fn backup_json(manager: &Manager) -> Option<Value> {
 
 fn service_json(service: &ServiceFacts) -> Value {
     let Workload { goal, hold, .. } = Workload::of(&service.service);
+
+    // Leave out the short waits of any starting task.
     let waits = service.waits.iter();
     let waits = waits
         .filter(|(_, wait)| hold.is_some() || wait.is_overdue() || wait.pending_reason().is_some());
@@ -214,6 +216,8 @@ fn wait_style(wait: &Wait) -> &'static str {
 fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
     let workload = &facts.workload;
     Value::from_iter(workload.nodes.iter().map(|(id, node)| {
+        // Tasks are grouped by phase and service. The job of a release command is not among the
+        // services, so its name is looked up separately.
         let groups = tasks_by_node
             .get(id)
             .into_iter()
@@ -227,6 +231,7 @@ fn nodes_json(facts: &Facts, tasks_by_node: &TasksByNode) -> Value {
             json!([phase, name, count])
         });
 
+        // List the services that have data on this node, and whether they would wait for it.
         let homes = node.homes.iter().take(GROUPS_PER_NODE_MAX).map(|(service, affinity)| {
             json!({ "service": service, "waits": *affinity == Affinity::Require })
         });

@@ -91,6 +91,8 @@ impl LeaderLink {
             Err(reason) => return SendOutcome::NotDelivered(reason),
         };
 
+        // Race the call against the loss of the leader. An unreachable leader always marks the
+        // connection as stale, but ends only a call that may be repeated.
         let mut channel = connection.channel.clone();
         let response = async { channel.ready().await?.call(request).await };
         let given_up = async {

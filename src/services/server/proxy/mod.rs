@@ -279,6 +279,7 @@ impl Proxy {
             };
         }
 
+        // Buffer the request, so that it can be sent again.
         let message = incoming.collect().await?.to_bytes();
         let repeat = if is_idempotent(path) {
             Repeat::Safe
@@ -294,6 +295,7 @@ impl Proxy {
             let outcome = link.send(&peer, request, repeat).await;
             drop(entry);
 
+            // Retry if the call certainly had no effect, or if repeating it does no harm.
             let reason = match outcome {
                 SendOutcome::Response(response, _) if is_from_non_leader(&response) => {
                     peer.deposed_message()
@@ -312,6 +314,7 @@ impl Proxy {
                 }
             };
 
+            // Wait briefly for a new leader, which may be this manager.
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(Status::unavailable(reason));
             }
