@@ -58,6 +58,7 @@ pub async fn run(
         "the nodes need {files_needed} open files, but the limit is {limit}; raise it with `ulimit -n`"
     );
 
+    // Without a join address, ask the local manager. Only then can the nodes be removed at the end.
     let uses_control_socket = args.join_addr.is_none();
     let (join_addr, join_token) = match args.join_addr.zip(args.join_token) {
         Some(target) => target,

@@ -131,6 +131,8 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     limit_history(&testbed).await?;
     testbed.add_nodes(args.nodes).await?;
 
+    // Set up the lasting load, including two likely sources of leaks: a crash loop, and a watch
+    // that nobody reads.
     let mut fixed_services = Vec::new();
     for _ in 0..args.stacks {
         fixed_services.extend(Stack::deploy(&testbed.control).await?.service_ids);
@@ -138,6 +140,8 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     services::create_service(&testbed.control, crash_loop_spec()).await?;
     let _unread_watch = watch_updates(testbed.leader()).await?;
 
+    // Sample after each cycle, and require every resource to level off. Disk use grows a whole log
+    // file at a time.
     let samples = run_cycles(&testbed, &fixed_services, &args).await?;
     let trend = |resource, step, value: fn(&Sample) -> u64| {
         let values: Vec<_> = samples.iter().map(value).collect();
@@ -220,10 +224,12 @@ async fn run_cycles(
     Ok(samples)
 }
 
+/// Deploys and removes one stack, and meanwhile updates some of the fixed services.
 async fn run_cycle(testbed: &Testbed, fixed_services: &[String], cycle: usize) -> Result<()> {
     let control = &testbed.control;
     let stack = Stack::deploy(control).await?;
 
+    // Relabel the fixed services in rotation.
     let next_services = fixed_services
         .iter()
         .cycle()

@@ -105,6 +105,9 @@ async fn measure_outage(cluster: &mut Cluster, event: Event) -> anyhow::Result<D
         }
         Event::Stop => {
             managers[0].terminate()?;
+
+            // A graceful stop takes a while, so keep writing during it and report the slowest
+            // write.
             let mut longest = Duration::ZERO;
             // `/proc` reports no usage for a process that has exited.
             while managers[0].usage().is_ok() && start.elapsed() < LEADER_TIMEOUT {
@@ -114,6 +117,8 @@ async fn measure_outage(cluster: &mut Cluster, event: Event) -> anyhow::Result<D
             longest.max(next_write(Instant::now()).await?)
         }
         Event::Restart => {
+            // Kill enough managers to lose the quorum, and measure from the restart that restores
+            // it.
             for manager in &mut managers[..count.div_ceil(2)] {
                 manager.kill();
             }
@@ -123,6 +128,7 @@ async fn measure_outage(cluster: &mut Cluster, event: Event) -> anyhow::Result<D
         }
     };
 
+    // Restart the stopped managers for the next run.
     for manager in managers.iter_mut().filter(|manager| manager.pid().is_err()) {
         manager.spawn()?;
     }

@@ -98,6 +98,7 @@ async fn measure(
     let leader = &cluster.managers[0];
     let mut control = leader.control().await?;
 
+    // The joiner advertises a throttling proxy, so that the leader's snapshot passes through it.
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let proxy_addr = listener.local_addr()?.to_string();
     let mut joiner_args = args.clone();
@@ -107,6 +108,7 @@ async fn measure(
     let joiner = cluster.start_joiner(&joiner_args, number).await?;
     tokio::spawn(link.clone().serve(listener, joiner.addr));
 
+    // Keep writing throughout the join, and time each write.
     let started = Instant::now();
     let timeout = JOIN_TIMEOUT + 3 * link.transfer_time(state_bytes);
     let mut latencies = Vec::new();
@@ -123,6 +125,7 @@ async fn measure(
             "join timed out after {timeout:.0?}"
         );
 
+        // Cause the event or watch for it, and finish one observation period later.
         match (event_after, fault) {
             (Some(event_after), _) if started.elapsed() >= event_after + OBSERVATION_PERIOD => {
                 return Ok((event_after, latencies));

@@ -78,6 +78,7 @@ pub async fn run(format: Format, args: PlanArgs) -> Result<()> {
     let file = tempfile::NamedTempFile::new_in(&args.cluster.dir)?;
     std::fs::write(file.path(), updated_stack().to_string())?;
 
+    // The raft term shows whether the plans have disturbed the leader enough to cause an election.
     let first_term = testbed.leader().status().await?.term;
     let mut times = Vec::new();
     for run in 1..=args.runs {

@@ -98,6 +98,7 @@ impl Testbed {
             let _ = setpriority_process(Some(pid), AGENTS_NICE);
         }
 
+        // The child prints its first line once all nodes are ready.
         let mut output =
             BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
         let ready_line = tokio::time::timeout(self.timeout, output.next_line())
@@ -156,6 +157,7 @@ impl Testbed {
                 return Ok(());
             }
 
+            // An error makes `wait` poll again. Batches that have converged are not queried again.
             while let Some(batch) = unconverged.peek() {
                 for status in self.service_statuses(batch).await? {
                     let running = status.running_tasks;

@@ -294,11 +294,14 @@ impl Run {
                     .await?,
             );
         }
+
+        // Let all dependents get as far as they can, so that only their start is measured.
         for id in &dependents {
             self.poll_task(id, |task| task.status().state() == TaskState::Ready)
                 .await?;
         }
 
+        // A dependency is ready once it has run for the settling time, so measure from then.
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         let mut latencies = Vec::new();
         for (number, dependent) in (0..DEPENDENT_SAMPLES).zip(&dependents) {
