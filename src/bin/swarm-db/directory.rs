@@ -60,6 +60,7 @@ impl Directory {
         keys: &[UnlockKey],
         passphrase: Option<&Passphrase>,
     ) -> anyhow::Result<Directory> {
+        // Docker's format is read by converting it into a temporary state directory.
         if is_docker_directory(path) {
             let mut source = Source::open(path, keys, OnCorruption::Fail)?;
             let (inspection, conversion) = TempConversion::create(&mut source, Mode::InPlace)?;

@@ -38,6 +38,7 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     let error_context =
         |path: &std::path::Path| format!("cannot use {} ({renewal})", path.display());
 
+    // Check the root, the key and the certificate in turn, so that an error names the right file.
     let root_path = tls::root_path(&certificates);
     let roots = fs::read(&root_path).with_context(|| error_context(&root_path))?;
     let root = RootCa::from_roots(&roots, time::system_now())

@@ -30,6 +30,8 @@ impl Origin {
         let path = directory.dir().path();
         let mut origin = Origin::default();
 
+        // Take the identity from the best source that is readable: a backup's header, the log, or
+        // the certificate.
         if let Ok(backup) = Backup::open(path, None) {
             origin.cluster_id = Some(backup.header.cluster_id);
             origin.node_id = Some(backup.header.node_id);

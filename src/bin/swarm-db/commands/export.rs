@@ -94,6 +94,7 @@ fn write_snapshot(
     let snapshot = inspection.snapshot().context("cannot read the database")?;
     let metadata = snapshot.metadata();
 
+    // The callback can only say whether to go on, so a write error is kept in `result`.
     let mut out = BufWriter::new(&mut *file);
     let mut result = Ok(());
     let mut bytes = 0;

@@ -129,6 +129,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         args.source.display()
     );
 
+    // Check the root certificate before the slow conversion.
     let root_path = tls::root_path(&args.source.join("certificates"));
     let context = || format!("cannot use {} (every node has a copy)", root_path.display());
     let root_pem = fs::read(&root_path).with_context(context)?;
@@ -137,6 +138,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         context()
     );
 
+    // A dry run converts into a temporary directory, and so finds the same faults.
     let mode = if args.takeover {
         Mode::Takeover(args.advertise_addr)
     } else {
@@ -153,6 +155,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         create_state_dir(args, &mut source, mode, &engine, &root_pem)?
     };
 
+    // An unusable certificate can be renewed afterwards, so it does not fail the import.
     if let Err(error) = check_certificate(&root_pem, &source.cert_and_key.certificate_pem) {
         summary.warnings.push(format!(
             "{error}; run `swarm-db renew-certs` on the new directory"
@@ -183,6 +186,8 @@ fn create_state_dir(
     let summary = docker::convert(source, dir, &key_file.data_keys()?, mode)?.1;
     check_running_managers(&summary, mode)?;
 
+    // Carry over the Engine's addresses. Its list of managers stays valid only if it remains in
+    // their group.
     let settings = engine.node_settings(&source.identity.address, args.advertise_addr);
     let settings = serde_json::to_vec_pretty(&settings)?;
     write_atomic(&dir.join("node.json"), &settings, FILE_MODE)?;
@@ -315,6 +320,7 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
         return writeln!(out, "Dry run: nothing was written to {dir}.");
     }
 
+    // Print the operator's next steps.
     let flag = if args.in_place {
         " --allow-engine-managers"
     } else {

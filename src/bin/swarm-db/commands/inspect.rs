@@ -50,6 +50,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let mut report = inspection.report();
     report.startup = status;
 
+    // A Docker directory or a sealed backup was read through a temporary copy. Describe the
+    // original instead.
     if let Some(docker) = &inspection.docker {
         describe_docker_source(&mut report, &args.read.dir, &docker.summary);
     }
@@ -86,6 +88,7 @@ fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupSta
         return startup;
     }
 
+    // Report the first obstacle: in a backup's files, in the raft data, or in the node's own files.
     let unusable = |error: anyhow::Error| StartupStatus {
         usable: false,
         text: verdict::describe_refusal(&error).unwrap_or_else(|| error_chain(&error)),
@@ -174,6 +177,7 @@ fn print_summary(
         Part::Unreadable(reason) => fields.push(("Database", format!("unreadable: {reason}"))),
     }
 
+    // The epoch and the database belong to the temporary conversion, not to Docker's directory.
     if let Some(docker) = &inspection.docker {
         fields.retain(|(name, _)| !matches!(*name, "Epoch" | "Database"));
         fields.push(("Format", "Docker Engine".into()));

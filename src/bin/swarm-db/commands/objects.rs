@@ -228,6 +228,8 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
         let mut list = List::new(out, args.common.read.format, kind.columns())?;
+
+        // The scan's callback cannot fail, so it keeps a print error here and stops the scan.
         let mut print_result: io::Result<()> = Ok(());
         let scan_result = args.for_each_selected(&inspection, |object| {
             match object {
@@ -264,6 +266,7 @@ pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
     Ok(Outcome::Success)
 }
 
+/// Finds an object by its ID, or else by a name that no other object has.
 fn find(inspection: &Inspection, kind: Kind, name_or_id: &str) -> anyhow::Result<AnyObject> {
     if let Some(object) = inspection.object(kind.table(), name_or_id)?
         && kind.line(&object).is_some()

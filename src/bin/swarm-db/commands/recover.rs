@@ -105,6 +105,7 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
         warn_if_ca_passphrase_missing(manifest);
     }
 
+    // Adapt the addresses to this host before the staged directory is moved into place.
     let adopted = adopt_address(salvaged.staging.path(), &salvaged.managers)?;
     let mut addresses: Vec<String> = salvaged.managers.iter().map(ToString::to_string).collect();
     addresses.sort();

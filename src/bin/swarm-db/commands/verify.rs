@@ -97,6 +97,8 @@ fn report_open_error(args: &ReadArgs, error: anyhow::Error) -> anyhow::Result<Ou
         return Err(error);
     }
 
+    // Turn the error into a fault. It is either a refusal of our own data, or corruption in
+    // Docker's files. Any other error is returned.
     let mut verification = Verification::default();
     if let Some(refusal) = verdict::describe_refusal(&error) {
         let part = if is_backup(&args.dir) {
@@ -140,6 +142,7 @@ fn verify_files(
     })?;
     bar.finish_and_clear();
 
+    // A backup's files must also match the hashes in its manifest.
     if is_backup(path) {
         match verdict::check_backup(inspection.dir().path()) {
             Ok(backup) => verification.parts.push(PartSummary {
@@ -222,6 +225,7 @@ fn print_text(
         (count, _) => format!("{count} faults, {unlisted} of them not listed"),
     };
 
+    // Give milder advice only if all faults are known to be in parts that lose no data.
     let are_all_in = |parts: &[Part]| {
         unlisted == 0
             && report

@@ -107,6 +107,7 @@ pub fn convert(
             .with_context(|| format!("cannot convert the raft data into {}", target.display()))?,
     };
 
+    // Reopen the result, and check that a manager would start on it.
     let dir = StateDir::open_shared(target)?;
     let inspection = Inspection::open(dir, ring, &RaftStoreOptions::default())?;
     let status = inspection.report().startup;
@@ -181,6 +182,7 @@ impl Converter {
         let store = Store::open_with_cache(db, OBJECT_CACHE_BYTES)?;
         log.claim(source.identity.clone(), &HardState::default(), &[])?;
 
+        // Install the snapshot as a follower would, and start the log after it.
         if let Some(snapshot) = source.snapshot.take() {
             self.install_snapshot(snapshot, &Incoming::new(dir.clone(), store.clone()))?;
             log.reset(source.scan.start)?;
@@ -236,12 +238,14 @@ impl Converter {
             data,
         } = snapshot;
 
+        // Spool the data as if a leader had sent it.
         let mut spool = incoming.begin(&metadata)?;
         for chunk in data.chunks(BATCH_BYTES) {
             spool.push(chunk)?;
         }
         spool.finish()?;
 
+        // Record the source's objects, against which the result is verified later.
         let installed_bytes = Cell::new(0);
         let total = data.len() as u64;
         self.expected
@@ -280,6 +284,8 @@ impl Converter {
             }
             log.append(&batch, None)?;
 
+            // Apply each batch twice: to the expected digests, and to the store that is later
+            // compared with them.
             if let Some(store) = store {
                 batch.retain(|entry| entry.entry_type == EntryType::EntryNormal);
                 for entry in batch {

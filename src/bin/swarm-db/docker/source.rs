@@ -52,6 +52,7 @@ impl Source {
             );
         }
 
+        // The node's key file holds the keys that decrypt the log and the snapshots.
         let certificates = path.join("certificates");
         let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
         let content = Zeroizing::new(files::read(&key_path)?);
@@ -75,6 +76,7 @@ impl Source {
         let log_dir = segments.dir.clone();
         let wal = Wal::open(segments)?;
 
+        // Load the newest intact snapshot, and scan the log from there.
         let mut corrupt_snapshots = Vec::new();
         let snapshots = RaftFiles::list(path, "snap", &deks)?;
         let snapshot = snapshot::load(&snapshots, &mut corrupt_snapshots)?;
@@ -101,6 +103,7 @@ impl Source {
             bail!(Corruption::new(&file, "the file is missing"));
         }
 
+        // Corruption in the log is fatal, unless the caller accepts losing the entries after it.
         let warnings = corrupt_snapshots
             .iter()
             .map(|Corruption { file, reason, .. }| {
@@ -120,6 +123,7 @@ impl Source {
             ));
         }
 
+        // The log and the certificate must come from the same manager.
         let owner = scan.owner.take().unwrap_or_default();
         if owner.raft_id == 0 || owner.node_id != subject.node_id {
             let reason = format!(

@@ -143,6 +143,7 @@ impl Wal {
     }
 
     fn scan_segments(&self, scan: &mut Scan) -> anyhow::Result<()> {
+        // Start at the segment that holds the first entry after the snapshot.
         let next = scan.start.index + 1;
         let first = self
             .segments
@@ -159,6 +160,8 @@ impl Wal {
                 Corruption::new(&segment.path, "the previous segment is missing")
             );
 
+            // Read records until one is incomplete or breaks the running checksum. `check_end` then
+            // judges the rest.
             let content = segment.read(0..segment.bytes)?;
             let mut offset = 0;
             while let Some((record, end)) = record_at(&content, offset)
@@ -223,6 +226,8 @@ impl Segment {
             return Ok(None);
         }
 
+        // If the next frame fits in the file, it must be unused space or have a sector that was
+        // never written.
         if let Some((_, end)) = frame_at(content, offset) {
             if is_zero(&content[offset..]) {
                 return Ok(None);
@@ -243,6 +248,7 @@ impl Segment {
             }
         }
 
+        // A record that is known to have been synced cannot be torn.
         ensure!(
             !was_synced(content, offset),
             "invalid record before the end of the log"
