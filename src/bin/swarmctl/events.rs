@@ -146,6 +146,7 @@ impl Event {
             Object::Extension(_) | Object::Resource(_) | Object::Volume(_) => return None,
         };
 
+        // A removed object carries only the time of its last update.
         if kind == WatchActionKind::WatchActionRemove {
             event.time = time::rfc3339_secs(time::now().seconds);
         }

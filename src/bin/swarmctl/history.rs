@@ -121,6 +121,8 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
         dry_run: true,
         prune: args.prune,
     };
+
+    // A backup is read here, and only the selected records are sent to the leader.
     if let Some(path) = &args.from {
         let selection = read_offline(path, &args.unlock, &args.passphrase, |view| {
             Ok(match request.at {
@@ -139,6 +141,7 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
     let text = output::table(&["ACTION", "KIND", "NAME", "NOTE"], rows);
     output::print_text_or_message(format, &text, &plan)?;
 
+    // The real run can still meet obstacles, if the cluster has changed since.
     let is_unchanged = plan.steps.iter().all(|step| step.action == "keep");
     let mut obstacles = plan.obstacles;
     if obstacles.is_empty() && !args.dry_run {

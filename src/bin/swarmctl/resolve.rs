@@ -66,6 +66,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
         return single_match("service", reference, matches);
     }
 
+    // List all services, since those without the prefix serve as suggestions.
     let (matches, others): (Vec<_>, Vec<_>) = services(context)
         .await?
         .into_iter()

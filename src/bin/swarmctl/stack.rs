@@ -76,6 +76,7 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
             set_stopped(context, &service.id, true).await?;
         }
 
+        // Wait for the whole group before stopping the services that it depends on.
         for service in group {
             loop {
                 let (progress, current) = wait::load(context, &service.id).await?;

@@ -183,6 +183,8 @@ async fn prune(
         filters.service_ids = vec![resolve::service(context, &service).await?.id];
     }
 
+    // In one pass, collect the stopped tasks and find each slot's newest task. A global service has
+    // one slot per node.
     let slot_of = |task: &Task| {
         let global_node = (task.slot == 0).then(|| task.node_id.clone());
         (task.service_id.clone(), task.slot, global_node)
@@ -195,6 +197,7 @@ async fn prune(
     })
     .await?;
 
+    // A task has been replaced only if its slot has a newer one.
     for task in stopped_tasks {
         if slot_order_key(&task) < newest_by_slot[&slot_of(&task)] {
             let request = RemoveTaskRequest {
@@ -222,6 +225,7 @@ pub async fn list(
     filters: list_tasks_request::Filters,
     mut args: ListArgs,
 ) -> anyhow::Result<()> {
+    // Check the filters, and resolve node names to IDs.
     for (key, value) in &mut args.filter {
         if key == "node" {
             *value = resolve::node(context, value).await?.id;
@@ -249,6 +253,9 @@ pub async fn list(
     sorted.sort_by(|(a, order_a), (b, order_b)| {
         (&a.service, a.slot, &a.name, order_a).cmp(&(&b.service, b.slot, &b.name, order_b))
     });
+
+    // Mark all but the newest task of a slot as history. A filter may hide the newest, so then none
+    // is marked.
     let mut rows: Vec<TaskRow> = Vec::with_capacity(sorted.len());
     for (mut row, _) in sorted {
         row.is_history =
@@ -260,8 +267,11 @@ pub async fn list(
 
 fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
     let status = task.status();
+
+    // A down node reports nothing, so the state of its unfinished tasks may be stale.
     let is_active = status.state() <= TaskState::Running;
     let stale_since = names.down_since(&task.node_id).filter(|_| is_active);
+
     TaskRow {
         id: task.id.clone(),
         name: short_task_name(task),

@@ -125,6 +125,7 @@ fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String>
         text += &(line + "\n");
     }
 
+    // The header is the same template, expanded with the column titles.
     let Some(table_template) = table_template else {
         return Ok(text);
     };

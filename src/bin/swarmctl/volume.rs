@@ -98,6 +98,7 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
         })
     });
 
+    // Print a table for each kind of volume that exists, or an empty one if there are none.
     let mut tables = Vec::new();
     if !response.volumes.is_empty() || response.cluster_volumes.is_empty() {
         tables.push(table(&["NAME", "SERVICE", "SLOT", "NODE", "DATA"], rows));

@@ -89,6 +89,7 @@ pub async fn create(
     dir: Option<PathBuf>,
     passphrase: &PassphraseArgs,
 ) -> anyhow::Result<()> {
+    // The manager writes the backup, and has another working directory.
     let directory = match dir {
         Some(dir) => {
             let dir = std::path::absolute(&dir)

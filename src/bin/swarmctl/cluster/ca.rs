@@ -196,6 +196,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
             }
         }
 
+        // Without a certificate, changing the counter makes the leader generate a new root.
         match &certificate {
             Some(certificate) => {
                 let added = parse_external_cas(&args.external_ca, certificate)?;
@@ -291,6 +292,7 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
         text += &format!("Next expiry:  {expiry}\n");
     }
 
+    // An external CA without a certificate of its own signs for the current root.
     for external in &config.external_cas {
         let root_digest = match external.ca_cert.as_slice() {
             [] => root.ca_cert_hash.clone(),

@@ -26,6 +26,8 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
         "{UNKNOWN}: it is locked; run `swarmctl unlock`"
     );
 
+    // Stopping is safe if this manager takes no part in elections, or the other healthy voters are
+    // a quorum.
     let mut voters = status.members.iter().filter(|member| !member.learner);
     let is_voter = voters.clone().any(|voter| voter.raft_id == status.raft_id);
     let stay_up = voters
@@ -35,6 +37,7 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
         return Ok(());
     }
 
+    // Name what must happen before a demotion can succeed.
     let quorum = QuorumStatus::from(status);
     let preparation = if quorum.voters == 1 {
         "add another manager, then "

@@ -515,6 +515,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
             .auto_lock_managers = lock;
     }
 
+    // Skip the write if it would change nothing.
     let rotation = KeyRotation {
         worker_join_token: args.rotate_join_token == Some(TokenRole::Worker),
         manager_join_token: args.rotate_join_token == Some(TokenRole::Manager),

@@ -41,6 +41,7 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
         send_key(&mut admin, &args.unlock).await?;
     }
 
+    // Ask the node's own socket, which answers even if the manager cannot start.
     let mut node = NodeClient::new(control_socket(&socket_beside(socket)).await?);
     let response = node.recover(RecoverRequest { dry_run: true }).await?;
     print_text(&response.into_inner().preview)?;
@@ -57,6 +58,7 @@ pub async fn run(socket: &Path, args: &Args) -> anyhow::Result<()> {
     node.recover(RecoverRequest { dry_run: false }).await?;
     print_line("\nThe manager has been recovered.\n")?;
 
+    // A cluster that was recovered from a backup starts paused.
     let context = Context::connect(socket.to_owned(), Format::Table, None, false).await?;
     if restore::fetch(&context).await?.phase() == RestorePhase::Running {
         return Ok(());

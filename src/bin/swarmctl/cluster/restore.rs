@@ -80,6 +80,7 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
         }
     }
 
+    // Wait for the restore to end, even if an earlier command has resumed the cluster.
     let is_restoring = |report: &RestoreReport| report.phase() != RestorePhase::Running;
     let report = poll(context, STOPPING_WAIT_MAX, is_restoring).await?;
     ensure!(
@@ -87,6 +88,7 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
         "the cluster has not resumed in time; run `swarmctl doctor`"
     );
 
+    // List what still needs the operator.
     let mut text = format!("The cluster is running.\n{}", silent_nodes(&report));
     text += &awaited_volumes(&report);
     for node in &report.nodes {
@@ -129,6 +131,7 @@ pub async fn accept_volumes(
     let names = request.names.clone();
     client(context).accept_volumes(request).await?;
 
+    // Wait until the host has checked each volume, and has either accepted it or found it missing.
     let is_due = |volume: &AwaitedVolume| {
         names.contains(&volume.name) && volume.state() != awaited_volume::State::Missing
     };

@@ -55,6 +55,7 @@ pub async fn is_locked(admin: &mut AdminClient<Channel>) -> tonic::Result<bool> 
 
 /// Reads the key or asks for it, sends it to a locked manager, and waits until it is unlocked.
 pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> anyhow::Result<()> {
+    // Take the keys from the arguments, or else from piped input. Prompt only if neither has any.
     let mut keys = args.read()?;
     if keys.is_empty() && !std::io::stdin().is_terminal() {
         keys = swarm_manager::cli::unlock::read(Path::new("-"))?;
@@ -78,6 +79,8 @@ pub async fn send_key(admin: &mut AdminClient<Channel>, args: &UnlockArgs) -> an
 
     admin.unlock(UnlockRequest { unlock_key }).await?;
 
+    // The key is accepted before the manager has started. Wait, so that the next command finds it
+    // running.
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -56,6 +56,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
                 password: input.trim_end_matches(['\r', '\n']).to_owned(),
             };
 
+            // Try the login first. Only a definite rejection keeps it from being stored.
             let CreateLoginRequest {
                 host,
                 username,

@@ -51,6 +51,8 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
         .with_context(|| format!("{kind} {name} not found"))?
         .clone();
 
+    // Make the wanted version the current one: new data, or the previous version. With `--resume`,
+    // that has already happened.
     if let Some(file) = &args.file {
         let data = read_input(file)?;
         // The manager would treat empty data as a request to keep the current data.
@@ -117,6 +119,8 @@ async fn switch_services(
     });
     services.sort_by(|a, b| service_name(a).cmp(service_name(b)));
 
+    // Update one service at a time, and stop at the first failure, so that a bad value breaks only
+    // one.
     let wait = WaitOptions::with_timeout(wait_timeout);
     let count = services.len();
     for (index, service) in services.iter().enumerate() {

@@ -38,6 +38,8 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         .open(path);
     let mut file = file.with_context(failure)?;
 
+    // A section that fails reports its error in the bundle, which is needed most when the manager
+    // is unwell.
     let sections = tokio::join!(
         section("Versions", versions()),
         section("Docker", output_of("docker version")),

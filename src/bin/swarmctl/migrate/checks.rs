@@ -199,6 +199,7 @@ pub fn check_engines_allowed(state: &State, severity: Severity) -> Vec<Finding> 
 }
 
 fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    // Each `add` reports a finding only if its list of subjects is not empty.
     findings.add(
         Severity::Blocker,
         "swarmd cannot listen on",
@@ -276,6 +277,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
          docs/reference/volumes.md before it moves again.",
     );
 
+    // Small groups have risks of their own.
     let managers = node_names(state, is_manager);
     let encryption = inventory.cluster.spec().encryption_config();
     if encryption.auto_lock_managers && managers.len() == 1 {
@@ -296,6 +298,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         );
     }
 
+    // Check the ports of the `swarmd` managers that have joined, and of the next one.
     let addrs: BTreeSet<_> = state.swarmd_managers().filter_map(raft_addr).collect();
     findings.add(
         Severity::Blocker,
@@ -406,6 +409,7 @@ fn check_certificates(findings: &mut Findings, state: &State, inventory: &Invent
 
 /// Finds the objects that rely on a feature which Docker's manager lacks.
 fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    // Each `add` reports a finding only if its list of subjects is not empty.
     findings.add(
         Severity::Risk,
         "Engines would not serve the socket in /run/swarmd-view to services",

@@ -107,6 +107,8 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         direction,
     };
 
+    // The remaining steps follow from the cluster's state, so an interrupted migration resumes
+    // where it stopped.
     let (client, state) = migration.read_state().await?;
     let steps = state.steps(direction);
     let mut findings = Vec::new();
@@ -121,6 +123,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         findings.extend(checks::check(direction, &state, &inventory));
     }
 
+    // `plan` ends here.
     let (Command::Run(args) | Command::Revert(args)) = command else {
         print_plan(format, direction, &steps, &findings)?;
         return ensure_unblocked(&findings, RiskPolicy::Reject);

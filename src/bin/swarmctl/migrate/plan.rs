@@ -114,6 +114,9 @@ impl Observation {
 
     fn plan_to_swarmd(&self) -> Plan {
         let mut plan = Plan::default();
+
+        // Every manager's host needs a `swarmd` before the cluster can switch. Until then, only
+        // this host's join is planned.
         let is_this_host = |engine: &Node| engine.id == self.host.engine_id;
         let must_join = self.cluster.engine_managers().any(is_this_host)
             && !self.cluster.local_swarmd_is_manager();
@@ -125,6 +128,7 @@ impl Observation {
             return plan;
         }
 
+        // This is the last host, so plan the steps for the whole cluster.
         let mut steps = self.cluster.steps(Direction::ToSwarmd);
         steps.retain(|step| !matches!(step, Step::StartSwarmd(_)));
         // Tasks are known to be stale only once the pairs are recorded.
@@ -164,6 +168,7 @@ impl Observation {
         let steps = self.cluster.steps(Direction::ToEngines);
         plan.actions.extend(steps.into_iter().map(Action::Cluster));
 
+        // Once the Engines manage the cluster, remove `swarmd` from this host.
         let host = &self.host;
         match host.swarmd {
             None | Some(Membership::Inactive) => {}
@@ -181,6 +186,7 @@ impl Observation {
         });
         plan.actions.extend(removals);
 
+        // Unpairing replaces the Docker socket, so the tasks that mount it must restart.
         if (host.is_paired && !self.socket_users.services.is_empty())
             || !self.stale_tasks(Direction::ToEngines).is_empty()
         {

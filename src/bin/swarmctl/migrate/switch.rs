@@ -182,6 +182,8 @@ impl Switch<'_> {
             print_plan(Format::Table, self.direction, &steps, &findings)?;
             ensure_unblocked(&findings, self.risks)?;
 
+            // Let the operator choose the volume affinity if any service would depend on the
+            // default.
             let undecided = inventory.services_without_affinity();
             if self.direction == Direction::ToSwarmd && !undecided.is_empty() {
                 print_line(explain_affinity(&undecided))?;
@@ -254,6 +256,7 @@ impl Switch<'_> {
                 return Ok((client, observation));
             };
 
+            // An action that keeps coming back is being undone, so do not loop forever.
             let repeats = performed.iter().filter(|each| **each == action).count();
             ensure!(
                 repeats < TRANSFERS_MAX as usize,
@@ -320,6 +323,8 @@ impl Switch<'_> {
         let addresses = addresses(before, port).await?;
         self.host.pair(self.risks).await?;
 
+        // Ask `swarmd` to join, unless an earlier run has. Keep any error for later, since the join
+        // may still succeed in the background.
         let mut failure = "swarmd has given up, as `journalctl -u swarmd` shows".to_owned();
         if poll(self.timeout, async || self.host.membership().await).await? == Membership::Inactive
         {
@@ -426,6 +431,8 @@ impl Switch<'_> {
         Ok(())
     }
 
+    /// Forces an update of the service, at most once, and waits until the tasks `task_ids` have
+    /// stopped.
     async fn replace_tasks(
         &self,
         service: &Service,

@@ -25,6 +25,8 @@ fn usage_line(
     amount_of: fn(&Resources) -> i64,
 ) -> String {
     let show = |value: i128| amount(&resource, value);
+
+    // A task holds its reservation from its assignment until it stops.
     let mut reserving_tasks: Vec<(i64, &Task)> = Vec::new();
     for task in tasks {
         let reserved = amount_of(reservations(task));
@@ -48,6 +50,7 @@ fn usage_line(
         show(reserved)
     );
 
+    // Name the tasks with the largest reservations.
     let largest = reserving_tasks.iter().take(TASKS_SHOWN);
     let largest = largest.map(|(value, task)| {
         let value = show(i128::from(*value));

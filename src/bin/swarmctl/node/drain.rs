@@ -122,6 +122,7 @@ impl Drain<'_> {
             return Ok(response);
         }
 
+        // The request above was only a dry run. Show the plan, and ask unless it is free of doubt.
         match plan::preview_drain(self.context, self.to_request(/* dry_run */ false)).await {
             Ok(report) => {
                 if report.fails {
@@ -245,6 +246,7 @@ impl Drain<'_> {
         };
         progress.finish();
 
+        // Fail after a timeout, if the drain was called off, or if it has ended without success.
         let name = &self.name;
         let message = sanitize(&status.message);
         ensure!(
@@ -283,6 +285,7 @@ impl Drain<'_> {
             Err(error) => return Err(error.into()),
         }
 
+        // The leader has no status, so derive one from the node's tasks.
         let name = &self.name;
         let node = resolve::node(self.context, &self.node_id).await?;
         ensure!(

@@ -58,6 +58,8 @@ impl Row for PrunedRow {
 
 pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
     let mut nodes = resolve::nodes(context).await?;
+
+    // Spare the nodes that still have tasks which are meant to run.
     let mut nodes_with_tasks = HashSet::new();
     let mut pages = context
         .pages(Request::new(ListTasksRequest::default()))
@@ -74,6 +76,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
         seconds.unwrap_or(0) >= args.down_for.as_secs()
     };
 
+    // Select the others that have been down for long enough.
     nodes.retain(|node| !nodes_with_tasks.contains(&node.id));
     let mut rows = Vec::new();
     for node in &nodes {

@@ -212,6 +212,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         bail!("node {} is not down and can't be removed", old_node.id);
     }
 
+    // Remove the old node last, so that an interrupted command can be repeated.
     transfer_volumes(context, &old_node.id, &new_node.id).await?;
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability

@@ -70,6 +70,7 @@ async fn set_roles(
     target: NodeRole,
     force: bool,
 ) -> anyhow::Result<()> {
+    // Resolve all names before changing anything. A pair's role is held by its `swarmd` node.
     let mut nodes = Vec::new();
     for reference in &args.nodes {
         let id = resolve::node(context, reference).await?.id;

@@ -59,6 +59,7 @@ pub async fn plan_deploy(
         sanitize(&socket)
     );
 
+    // Run the real Docker CLI against the copy.
     let output = tokio::select! {
         output = docker.deploy(&socket, args) => output?,
         // The manager says nothing meanwhile, unless it gives the plan up.
@@ -68,6 +69,7 @@ pub async fn plan_deploy(
         }
     };
 
+    // Let the copy settle, and print the CLI's messages even if the plan then fails.
     session.report_command_exit().await;
     let result = with_spinner("Planning", session.result()).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -89,6 +91,7 @@ pub async fn plan_deploy(
         return Ok(report);
     }
 
+    // The CLI has failed. If it got as far as writing, its last line becomes the plan's refusal.
     let was_killed = output.status.code().is_none();
     let has_sent_writes = !report.services.is_empty()
         || !report.objects.is_empty()

@@ -57,6 +57,7 @@ fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
 }
 
 pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
+    // The target is a service, or else a task. If it is neither, report the error for the service.
     let mut selector = LogSelector::default();
     match resolve::service(context, &args.target).await {
         Ok(service) => {
@@ -84,6 +85,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
     };
     let mut reader = LogReader::new(context.channel.clone(), selector, options);
 
+    // A line's prefix needs lookups, so cache it per task.
     let mut prefixes: HashMap<String, String> = HashMap::new();
     while let Some(messages) = reader.next().await? {
         for mut message in messages {

@@ -143,6 +143,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             wait,
         } => {
             let service = if rollback {
+                // Detect other changes by applying the flags to a copy of the spec.
                 let current = resolve::service(context, &service).await?;
                 let mut spec = current.spec.clone().unwrap_or_default();
                 flags.apply(context, &mut spec).await?;
@@ -171,6 +172,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                  {service}`"
             );
 
+            // A forced update starts a new run of the job.
             let force = async |_: &mut Context, spec: &mut ServiceSpec| {
                 let task = spec.task.get_or_insert_default();
                 task.force_update = task.force_update.wrapping_add(1);

@@ -54,6 +54,8 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         return print_text("Tasks are already spread evenly; nothing to move.\n");
     }
 
+    // Each request plans afresh, and starts only the moves that are allowed now. Repeat it until
+    // none are left.
     let total = plan.moves.len() as u64 + plan.in_progress;
     let deadline = Instant::now() + args.timeout;
     let mut progress = Progress::new("moved");

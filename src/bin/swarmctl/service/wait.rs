@@ -84,6 +84,7 @@ impl WaitOptions {
             let (progress, service) = load(context, &requested.id).await?;
             ensure_update_not_failed(context, requested, &service).await?;
 
+            // Note when the progress last changed. Several of the limits below count from then.
             let phase = progress.phase();
             let done = progress.done;
             let total = progress.total;
@@ -120,6 +121,8 @@ impl WaitOptions {
                 return Ok(());
             }
 
+            // Decide whether to give up. Without an explicit timeout, a blocked service fails
+            // early.
             let timed_out = match (self.wait_timeout, phase) {
                 (None, Phase::Blocked) => unchanged_for >= BLOCKED_TIMEOUT,
                 (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),

@@ -138,6 +138,8 @@ impl Additions {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         merge_map(labels, &self.label, &removals.label_rm);
 
+        // A removal ignores the published port, whereas an addition replaces only an entry that
+        // has the same one.
         edit(&mut spec.endpoint, |endpoint| {
             let target = |port: &PortConfig| (port.target_port, port.protocol, port.publish_mode);
             let removed_ports: Vec<_> = removals.publish_rm.iter().flatten().map(target).collect();
@@ -215,6 +217,7 @@ impl Additions {
         );
         merge_set(&mut spec.groups, &self.group, &removals.group_rm);
 
+        // Hosts are stored as `IP HOST`, but removed as `HOST` or `HOST:IP`.
         spec.hosts.retain(|entry| {
             let (ip, host) = entry.split_once(' ').unwrap_or_default();
             !removals
@@ -238,6 +241,7 @@ impl Additions {
         removals: &Removals,
         spec: &mut ContainerSpec,
     ) -> anyhow::Result<()> {
+        // A reference needs both the name and the ID, so look up each addition.
         let mut secrets = Vec::new();
         for (name, file) in &self.secret {
             let secret = resolve::secret(context, name).await?;
@@ -258,6 +262,7 @@ impl Additions {
             });
         }
 
+        // Remove before adding, so that one command can do both for the same name.
         spec.secrets
             .retain(|old| !removals.secret_rm.contains(&old.secret_name));
         spec.configs

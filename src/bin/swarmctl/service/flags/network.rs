@@ -33,6 +33,7 @@ pub fn parse_attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
     Ok(config)
 }
 
+/// Parses a `--publish` value: `[PUBLISHED:]TARGET[/PROTOCOL]`, or a list of `KEY=VALUE` fields.
 pub fn parse_ports(text: &str) -> anyhow::Result<Ports> {
     let mut published = "0";
     let mut target = "0";
@@ -65,6 +66,7 @@ pub fn parse_ports(text: &str) -> anyhow::Result<Ports> {
         "published and target ranges differ in length"
     );
 
+    // Expand the ranges into single ports. A published port of 0 is assigned automatically.
     let ports = targets.map(|target| PortConfig {
         name: String::new(),
         protocol: protocol as i32,
