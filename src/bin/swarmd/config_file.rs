@@ -110,12 +110,15 @@ fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
     settings.collect()
 }
 
+/// Converts a key of the file into command-line arguments.
 fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Setting> {
     ensure!(
         !COMMAND_LINE_ONLY.contains(&key),
         "{key} can only be given as a flag"
     );
 
+    // Let clap judge each key and value by itself, so that the file gets the same checks and
+    // suggestions as the flags.
     let clap_error_for = |arg: &str| command.clone().try_get_matches_from(["swarmd", arg]).err();
     let Some(flag) = command.get_arguments().find(|flag| has_name(flag, key)) else {
         let error = clap_error_for(&format!("--{key}"));
@@ -128,6 +131,8 @@ fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Resul
         }
     };
 
+    // Only errors about the value count here. Others, such as a missing related flag, depend on the
+    // remaining settings.
     let to_argument = |value: &DeValue| {
         let arg = match value {
             DeValue::String(text) => format!("--{key}={text}"),

@@ -41,6 +41,7 @@ pub async fn run(
     socket: Option<PathBuf>,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
+    // Declared out here, because dropping it deletes the directory.
     let temporary;
     let state_dir = match state_dir {
         Some(dir) => std::path::absolute(dir)?,
@@ -58,6 +59,7 @@ pub async fn run(
         docker_socket: state_dir.join("docker.sock"),
     };
 
+    // Start from the defaults of an ordinary node.
     let mut flags: NodeFlags = Cli::parse_from(["swarmd"]).node;
     flags.state_dir = state_dir;
     flags.hostname = Some(HOSTNAME.to_owned());
@@ -71,6 +73,7 @@ pub async fn run(
     };
     let daemon = Daemon::new(node_config(flags)?, config, shutdown)?;
 
+    // Print the instructions once the manager is ready to give out its join tokens.
     let status = daemon.status();
     tokio::spawn(async move {
         loop {

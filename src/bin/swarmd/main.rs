@@ -127,12 +127,15 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     let (mut daemon, mut config) = configs?;
 
+    // Take over what systemd has passed in: the Docker API's socket, and the unlock key of the
+    // previous process.
     let inherited = notify::Inherited::take()?;
     if let Some(first) = daemon.api_sockets.first_mut() {
         first.inherited = inherited.socket;
     }
     config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
 
+    // Raft gets its own runtime, so that a flood of requests cannot delay its heartbeats.
     let runtime = runtime::build()?;
     let raft_runtime = runtime::build_for_raft()?;
     config.raft_runtime = Some(raft_runtime.handle().clone());
