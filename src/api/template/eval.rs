@@ -375,6 +375,8 @@ impl Evaluation<'_, '_> {
     }
 
     fn eval_range(&mut self, branch: &Branch, over: &Value, dot: &Value) -> EvalResult<Flow> {
+        // Turn the operand into key-value pairs. A list's keys are its indexes, and an integer
+        // counts up from 0.
         let text = |text: &String| Value::Str(text.clone());
         let entries: Box<dyn Iterator<Item = (Value, Value)> + '_> = match over {
             Value::Map(map) => {
@@ -393,10 +395,12 @@ impl Evaluation<'_, '_> {
             other => return invalid(format!("range can't iterate over a {}", type_name(other))),
         };
 
+        // The `else` branch runs only if there are no entries.
         let mut entries = entries.peekable();
         if entries.peek().is_none() {
             return self.eval_nodes(&branch.otherwise, dot);
         }
+
         for (key, value) in entries {
             self.charge(STEP_WORK)?;
             // `range $v := ...` binds the value, and `range $k, $v := ...` also the key.
@@ -492,6 +496,7 @@ impl Evaluation<'_, '_> {
         Ok(value)
     }
 
+    /// Evaluates `.field` on a value. Any field of an unknown value is unknown too.
     fn eval_field(&self, value: &Value, field: &str) -> EvalResult<Value> {
         let context = self.expander.context;
         let text = |text: &String| Ok(Value::Str(text.clone()));
@@ -598,6 +603,7 @@ impl Evaluation<'_, '_> {
             }
         }
 
+        // Add each directive's padding, taking every number among its flags for a width.
         let mut bytes = format.len() + argument_bytes;
         for directive in format.split('%').skip(1) {
             let flags = directive
@@ -642,6 +648,8 @@ impl Evaluation<'_, '_> {
             last = Some(value);
         }
 
+        // A piped value counts as the last argument. If an earlier one was unknown, so is the
+        // result.
         match (deciding.or(piped).or(last), unknown_bytes) {
             (Some(value), None) => Ok(value),
             (Some(value), Some(bytes)) => Ok(Value::Unknown(self.printed_bytes(&value).max(bytes))),

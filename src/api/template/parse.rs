@@ -127,6 +127,7 @@ enum Terminator {
 }
 
 impl Parser<'_> {
+    /// Parses nodes up to `end`, `else` or the end of the input, and returns which of those it was.
     fn node_list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
         let mut nodes = Vec::new();
         while let Some(piece) = self.pieces.next() {
@@ -288,6 +289,7 @@ impl Parser<'_> {
         }
         check_commands(&commands)?;
 
+        // New variables come into scope only after the pipeline that gives their value.
         if declares {
             self.variables.extend(variables.iter().cloned());
             if self.variables.len() > VARIABLES_MAX {
@@ -364,6 +366,8 @@ impl Parser<'_> {
             }
             _ => return Ok(None),
         };
+
+        // The token was only peeked at so far.
         action.skip();
         Ok(Some(term))
     }
