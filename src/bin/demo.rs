@@ -433,6 +433,7 @@ impl Demo {
     /// Checks that the service has had only `count` tasks, that their processes are alive, and that
     /// each task in `known` still has the same process. Then updates `known`.
     async fn check_tasks(&mut self, known: &mut BTreeMap<String, Pid>, count: usize) -> Result<()> {
+        // Wait for each task to report its process ID, and probe that process with signal 0.
         let mut tasks = BTreeMap::new();
         let rows = self.query("service ps web").await?;
         for row in rows.as_array().into_iter().flatten() {
