@@ -38,6 +38,7 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
         );
     }
 
+    // tonic requires a URI, but the connector ignores it.
     let target: PathBuf = path.to_path_buf();
     let channel = Endpoint::from_static("http://localhost")
         .connect_timeout(STALL_TIMEOUT)

@@ -123,6 +123,7 @@ pub fn render_diff(
     states: &GetHistoryDiffResponse,
     redact: impl Fn(&mut Value),
 ) -> anyhow::Result<(String, Value)> {
+    // Each state yields a header and a YAML text, which is empty if there is no object.
     let render = |record: &Option<HistoryRecord>| -> anyhow::Result<(String, String)> {
         let Some(record) = record else {
             return Ok(("(none)".to_owned(), String::new()));
@@ -145,6 +146,8 @@ pub fn render_diff(
 
     let (old_header, old) = render(&states.from)?;
     let (new_header, new) = render(&states.to)?;
+
+    // The timeout bounds the work on large specs, at the cost of a longer diff.
     let diff = TextDiff::configure()
         .timeout(std::time::Duration::from_secs(5))
         .diff_lines(&old, &new);

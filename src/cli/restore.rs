@@ -33,6 +33,7 @@ pub fn describe(report: &RestoreReport, names: &ContainerNames) -> String {
         ));
     }
 
+    // Say on which data each service would start, since that may have moved after the backup.
     for start in &report.starts {
         let place = if start.nodes.is_empty() {
             "any node, perhaps with an old or empty volume".to_owned()
