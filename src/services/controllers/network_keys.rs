@@ -36,8 +36,8 @@ const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 /// has missed one rotation can still communicate.
 const KEYS_PER_SUBSYSTEM: usize = 3;
 const KEY_BYTES: usize = 16;
-/// The gap between the Lamport times of the temporary keys in a [`transition`]. It equals 40 years
-/// of rotations.
+/// The gap between the sequence numbers (Lamport times) of the temporary keys that are sent to
+/// Engines after a restore. It equals 40 years of rotations.
 const INTERIM_KEY_GAP: u64 = 1 << 16;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
@@ -80,7 +80,7 @@ fn create_keys(cluster: &mut Cluster) {
 pub(crate) fn replace_after_restore(cluster: &mut Cluster, now: Timestamp) {
     let micros = u64::try_from(time::timestamp_nanos(&now) / 1000).unwrap_or(0);
     let clock = &mut cluster.encryption_key_lamport_clock;
-    // The interim keys of a `transition` need unused times below the new keys.
+    // Leave unused Lamport times below the new keys, for the temporary keys that Engines get first.
     *clock = micros.max(*clock).saturating_add(8 * INTERIM_KEY_GAP);
     create_keys(cluster);
 }

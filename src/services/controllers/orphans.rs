@@ -29,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) enum OrphanOutcome {
     /// All live tasks were orphaned.
     All,
-    /// The tasks do not fit into one entry, and none was changed.
+    /// The node's tasks do not fit into one raft log entry, so none was marked as orphaned.
     NeedsBatches,
 }
 

@@ -175,6 +175,7 @@ impl Reconciler for RoleReconciler {
                 continue;
             };
 
+            // With autolock on, the host's Docker Engine must replace its key before the demotion.
             if let Some(node) = node.filter(|node| pending_role(node) == Some(NodeRole::Worker))
                 && pass.replace_engine_key(&store, node).await? == Replacement::Pending
                 && !pass.group.is_demotion_forced(&id)

@@ -23,7 +23,8 @@ use crate::storage::{
 /// Time for which changes are collected before a pass.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The control loop that deletes unused versions. Each pass examines all old versions.
+/// The control loop that deletes unused old versions of secrets and configs. Each round examines
+/// all old versions.
 #[derive(Default)]
 pub(crate) struct VersionGc {
     due: Option<Instant>,
@@ -108,7 +109,8 @@ fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError>
         }
     })?;
 
-    // A current version can be large and have many old ones, so it is read only once.
+    // Keep the old version that a secret or config names as its fallback. The current version can
+    // be large and have many old ones, so it is read only once.
     let mut unused = BTreeSet::new();
     for (name, ids) in by_name {
         let current = view.find::<T>(By::Name(name))?.pop().unwrap_or_default();
@@ -118,6 +120,7 @@ fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError>
         unused.extend(ids.into_iter().filter(|id| fallback != Some(id)));
     }
 
+    // Keep the versions that a service, a cluster volume or a live task still refers to.
     let keep_references = |unused: &mut BTreeSet<String>, spec: &TaskSpec| {
         for id in data_references(spec) {
             unused.remove(id);
@@ -142,7 +145,7 @@ fn find_unused<T: StoreObject>(view: &ReadTx) -> Result<Vec<String>, StoreError>
     Ok(unused.into_iter().collect())
 }
 
-/// Returns the name that an old version used to have, or `None` for a current version.
+/// Returns the original name of a superseded secret or config, or `None` for a current one.
 fn old_version_name<T: StoreObject>(object: &T) -> Option<&String> {
     former_name(&object.annotations()?.labels)
 }
@@ -152,7 +155,7 @@ fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
     secrets.map(|listed| listed.secret.as_str())
 }
 
-/// Deletes a version that was unused, unless it has since become current again or gained a user.
+/// Deletes an old version of a secret or config, unless it has become current or used again.
 fn delete<T: StoreObject>(
     tx: &mut Tx,
     id: &str,

@@ -78,6 +78,7 @@ impl Subnet {
             IpNet::V6(_) => pool.insert(to_bits(cidr.network())),
         }
 
+        // Keep the gateway and the auxiliary addresses from being allocated.
         let reserved = config
             .reserved
             .values()
@@ -142,9 +143,9 @@ pub(super) struct Ipam {
     subnets: Vec<Subnet>,
     /// Number of addresses available for automatic allocation when nothing is allocated.
     capacity: u128,
-    /// Number of addresses held, indexed by [`Holder`].
+    /// The number of addresses in use by nodes, services, unscheduled tasks and scheduled tasks.
     addresses_by_holder: [u128; 4],
-    /// Whether the warning for [`USAGE_WARNING_PERCENT`] has been logged.
+    /// Whether the warning that the network is running out of addresses has been logged.
     usage_warned: bool,
 }
 
@@ -187,7 +188,7 @@ impl Ipam {
         self.addresses_by_holder == [0; 4]
     }
 
-    /// Returns the number of free automatic addresses.
+    /// Returns the number of free addresses from which the allocator can choose.
     pub(crate) fn free(&self) -> u128 {
         let subnets = self.subnets.iter().filter(|subnet| subnet.is_ipv4());
         subnets.map(|subnet| subnet.pool.free()).sum()

@@ -74,7 +74,8 @@ impl Share {
     }
 }
 
-/// Returns the claims of an object. Terminated tasks have none.
+/// Returns the addresses, ports and node attachments that an object uses. Terminated tasks use
+/// none.
 pub(super) fn claims(object: &AnyObject) -> Vec<Claim> {
     match object {
         AnyObject::Node(node) => address_claims(&node.attachments, Holder::Node),
@@ -128,7 +129,7 @@ fn service_claims(service: &Service) -> Vec<Claim> {
 
 fn task_claims(task: &Task) -> Vec<Claim> {
     let is_assigned = task::observed_state(task) >= ASSIGNED;
-    // A task stopped before its assignment may never become terminal, so free its claims now.
+    // A task stopped before its assignment may never become terminal, so free its addresses now.
     if task::is_terminal(task) || (!is_assigned && task.desired_state > COMPLETE) {
         return Vec::new();
     }
@@ -140,6 +141,7 @@ fn task_claims(task: &Task) -> Vec<Claim> {
     };
     let mut claims = address_claims(&task.networks, holder);
 
+    // The task's node needs an address of its own in each of the task's overlay networks.
     for network in networks_of(&task.networks) {
         if !task.node_id.is_empty() && network::driver(network) == OVERLAY_DRIVER {
             claims.push(Claim::NodeAttachment {
@@ -176,13 +178,13 @@ fn shares(task: &Task) -> impl Iterator<Item = Share> {
     }))
 }
 
-/// The allocated networks and the sum of all claims.
+/// An in-memory index of the allocated networks, and of the addresses and ports in use.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// Allocated networks by ID.
     networks: BTreeMap<String, Ipam>,
-    /// Recently removed networks by ID, with the time of their removal or of
-    /// [`Ledger::restore_retired`].
+    /// Recently removed networks by ID, each with the time at which this leader learned of its
+    /// removal.
     retired: HashMap<String, (Ipam, Instant)>,
     ingress_id: Option<String>,
     pub ports: Ports,
@@ -195,7 +197,7 @@ pub(super) struct Ledger {
 /// Reference counts of tasks, by an object's ID and a second key. Zero counts are removed.
 type TaskCounts<K> = HashMap<String, BTreeMap<K, usize>>;
 
-/// Counts one more task, and returns true if it is the first.
+/// Increments a resource's count of tasks, and returns true if it was zero.
 fn count_up<K: Ord + Clone>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool {
     let counts = all.entry(id.to_owned()).or_default();
     let count = counts.entry(key.clone()).or_default();
@@ -203,7 +205,7 @@ fn count_up<K: Ord + Clone>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool 
     *count == 1
 }
 
-/// Counts one task less, and returns true if it was the last.
+/// Decrements a resource's count of tasks, and returns true if it has dropped to zero.
 fn count_down<K: Ord>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool {
     let Some(counts) = all.get_mut(id) else {
         return false;
@@ -220,7 +222,8 @@ fn count_down<K: Ord>(all: &mut TaskCounts<K>, id: &str, key: &K) -> bool {
     was_last
 }
 
-/// Ignores retired networks, which cannot be fully derived from the store.
+/// Compares the allocations, except those in removed networks, which cannot be fully rebuilt from
+/// the store.
 impl PartialEq for Ledger {
     fn eq(&self, other: &Ledger) -> bool {
         self.networks == other.networks
@@ -247,8 +250,8 @@ impl Ledger {
         self.networks.values().map(Ipam::network)
     }
 
-    /// Forgets the networks that are unused and have been retired for at least [`REUSE_DELAY`].
-    /// Returns the remaining retired networks.
+    /// Forgets the removed networks that have no address in use and whose [`REUSE_DELAY`] is over.
+    /// Returns the other removed networks, whose subnets should not be reused yet.
     pub(crate) fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Shared<Network>> {
         self.retired
             .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);
@@ -322,8 +325,8 @@ impl Ledger {
         }
     }
 
-    /// Returns whether at least one object holds the claimed resource. Always false for a port
-    /// claim without an owner and for an address in a retired network.
+    /// Returns whether at least one object uses this address, port or attachment. Always false for
+    /// a port that a spec merely lists, and for an address in a removed network.
     pub(crate) fn is_held(&self, claim: &Claim) -> bool {
         match claim {
             Claim::Address {

@@ -53,8 +53,8 @@ use crate::services::members::local_subnets;
 use crate::services::model::facts::AllocationFailure;
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
-/// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
-/// compares the two. An idle cluster is not audited.
+/// Time from a change of the allocations to the next audit, which rebuilds the allocator's
+/// in-memory state from the store and compares the two. An idle cluster is not audited.
 const AUDIT_DELAY: Duration = Duration::from_secs(600);
 
 /// Maximum number of changes to buffer during an audit. If more arrive, the audit is abandoned.
@@ -140,11 +140,14 @@ pub struct AllocatorLoop {
     host_subnets: Arc<Mutex<Vec<IpNet>>>,
     /// When to allocate next, or `None` if there is nothing to do.
     work_due: Option<Instant>,
-    /// Set from `plan` until `settle`. It stays set if the pass fails.
+    /// Whether a round of work was planned and has not finished successfully. After a failure, its
+    /// writes may still commit.
     has_unsettled_pass: bool,
-    /// The time of the next audit, or `None` if the ledger has not changed since the last one.
+    /// The time of the next consistency check against the store, or `None` if no allocation has
+    /// changed since the last check.
     audit_due: Option<Instant>,
-    /// `State::revision`, which counts ledger changes, at the last load or start of an audit.
+    /// The counter of allocation changes, as of the last load or consistency check against the
+    /// store.
     audited_revision: u64,
     /// Changes observed during the running audit, with their log indexes. `None` if no audit is
     /// running, or it was abandoned.
@@ -171,7 +174,7 @@ pub struct PassResult {
     rebuilt: Option<(State, u64)>,
 }
 
-/// The state while it is being loaded.
+/// The allocator's state while it is being loaded from the store.
 pub(crate) struct Partial(State);
 
 impl TaskLoader for AllocatorLoop {
@@ -335,8 +338,8 @@ impl AllocatorLoop {
         (!updates.is_empty()).then_some(Work::Write(updates))
     }
 
-    /// Applies the changes after log index `index` to the state that an audit rebuilt at that
-    /// index. The result replaces the current state if their ledgers differ.
+    /// Brings the state that an audit rebuilt at log index `index` up to date with the later
+    /// changes. The result replaces the allocator's state if the two disagree on what is allocated.
     fn finish_audit(&mut self, mut rebuilt: State, index: u64, now: Now) {
         let Some(backlog) = self.audit_backlog.take() else {
             return;

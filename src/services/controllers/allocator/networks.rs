@@ -85,7 +85,7 @@ pub(crate) struct AddressSpace {
 }
 
 impl AddressSpace {
-    /// Creates an empty space with the cluster's address pools.
+    /// Creates an allocator of subnets from the cluster's address pools, with nothing taken yet.
     pub(crate) fn new(cluster: Option<&Cluster>) -> AddressSpace {
         let pools = cluster
             .iter()
@@ -125,7 +125,7 @@ impl AddressSpace {
         self.avoided.insert(network);
     }
 
-    /// Returns the network with `driver_state` and `ipam` filled in. Does not insert it.
+    /// Returns the network with its subnets and VXLAN IDs chosen, without marking them as taken.
     pub(crate) fn allocate(&self, network: &Network) -> Result<Network, AllocError> {
         if let Some(existing) = &self.ingress
             && network::is_ingress(network)
@@ -142,6 +142,7 @@ impl AddressSpace {
             configs: Vec::new(),
         };
 
+        // Only overlay networks need subnets and VXLAN IDs. Nodes allocate their local networks.
         if driver.name == OVERLAY_DRIVER {
             ipam.driver = Some(ipam_driver(network)?);
             ipam.configs = self.allocate_subnets(network)?;
@@ -262,6 +263,7 @@ impl AddressSpace {
             .filter(|config| config.family() != AddressFamily::Ipv6 || !config.subnet.contains(':'))
             .count();
 
+        // A requested ID must neither belong to another network nor be listed twice.
         let mut requested = vxlan_ids(network)?;
         requested.truncate(count);
         for (index, &id) in requested.iter().enumerate() {

@@ -42,14 +42,15 @@ pub(super) struct UnallocatedNetwork {
     pub error: Option<AllocError>,
 }
 
-/// A planner for one object. Chosen addresses and ports enter the ledger as tentative claims, so
-/// that none is chosen twice. The caller must remove those claims afterwards.
+/// The chooser of addresses and ports for one object. It marks its choices as used in memory, so
+/// that none is chosen twice. The caller must remove those marks afterwards.
 pub(super) struct Planner<'a> {
     pub ledger: &'a mut Ledger,
     pub unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
     /// The number of nodes, for which addresses are held back; see [`Ipam::free_for_tasks`].
     pub node_count: usize,
-    /// The number of nodes that wait for [`Wait::NodePause`].
+    /// The number of nodes whose new network attachments are delayed by the rate limit on node
+    /// writes.
     pub paused_count: usize,
     pub tentative_claims: &'a mut Vec<Claim>,
 }
@@ -88,6 +89,7 @@ impl Planner<'_> {
             _ => &task.networks,
         };
 
+        // Allocate one address per network, even if a network is listed twice.
         let mut attached_ids = HashSet::new();
         let mut attachments = Vec::new();
         for config in ingress
@@ -259,6 +261,8 @@ impl Planner<'_> {
             return Ok(vec![address]);
         }
 
+        // Use the address that the spec requests, or else a free one. Only the replacement of a
+        // task that has just ended may take an address that is held back for nodes.
         let node_count = self.node_count;
         let paused_count = self.paused_count;
         let ipam = self.ipam(network_id)?;
@@ -347,7 +351,8 @@ fn has_virtual_ips(service: &ServiceInput) -> bool {
     service.spec.as_ref().map(|spec| spec.mode()) != Some(ResolutionMode::Dnsrr)
 }
 
-/// Returns whether a stored address can be kept: it is in the ledger, or its network is node-local.
+/// Returns whether an object can keep its stored address: the allocator counts the address as used,
+/// or its network is node-local.
 pub(super) fn can_keep_address(ledger: &Ledger, network_id: &str, address: &str) -> bool {
     ledger.ipam(network_id).is_some_and(|ipam| {
         ipam.is_node_local()

@@ -50,7 +50,7 @@ impl Ports {
         }
     }
 
-    /// Reverts one call of [`Ports::insert`].
+    /// Drops one reference to a published port, and the ownership of the service `owner`, if given.
     pub(crate) fn remove(&mut self, port: Port, owner: Option<&str>) {
         self.pools[port.0 as usize].remove(port.1.into());
         if let Some(owners) = self.owners.get_mut(&port)
@@ -63,7 +63,7 @@ impl Ports {
         }
     }
 
-    /// Returns true if a port has been inserted more than once.
+    /// Returns true if a published port has more than one reference, from specs, services or tasks.
     pub(crate) fn has_several_holders(&self, port: Port) -> bool {
         self.pools[port.0 as usize].is_duplicate(port.1.into())
     }

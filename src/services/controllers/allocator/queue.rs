@@ -23,28 +23,28 @@ pub(super) enum Key {
 /// A condition that an object waits for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// Any free address in the network with this ID.
+    /// The object waits for any free address in the network with this ID.
     Capacity(String),
-    /// Like `Capacity`, but excluding the addresses that are held back for nodes; see
-    /// `Ipam::free_for_tasks`.
+    /// The task waits for a free address in this network, beyond those that are held back for
+    /// nodes.
     TaskCapacity(String),
-    /// The release of a specific address.
+    /// The object waits for this IP address to be released.
     Address(IpAddr),
-    /// The release of any port.
+    /// The object waits for any published port to be released.
     Ports,
-    /// A change to the ports that any service has or asks for.
+    /// The task waits for a change to the ports that any service has or asks for.
     PortRequests,
     /// The retry timer for freeing the ports that old tasks still publish.
     PortRetry,
-    /// A change to the allocation of any network.
+    /// The object waits for any network to be allocated or removed, or to fail with a new error.
     Networks,
-    /// A change to the attachments of a node.
+    /// The task waits for a change to the network attachments of the node with this ID.
     Node(String),
-    /// A change to any node.
+    /// The task waits for a change to any node.
     Nodes,
     /// The end of the delay that rate-limits writes of node objects.
     NodePause,
-    /// A change to the allocation of a service.
+    /// The task waits for a change to the allocation of the service with this ID.
     Service(String),
 }
 

@@ -15,8 +15,8 @@ use crate::api::{network, task};
 use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
-/// Interval between checks of the marked networks. Watching tasks and nodes instead would cost
-/// time even while no network is marked.
+/// Interval between checks of the networks that are marked for deletion. Watching tasks and nodes
+/// instead would cost time even while no network is marked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns a selector of the tasks on a network. The index has only the networks that a spec names,

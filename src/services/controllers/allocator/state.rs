@@ -64,8 +64,8 @@ pub(super) struct State {
     /// The addresses and ports chosen so far by the running call of [`State::plan`]. They are in
     /// the ledger, so that none is chosen twice, and are removed from it before the call returns.
     tentative_claims: Vec<Claim>,
-    /// The results of [`State::preferred_nodes`] in this plan, by the IDs of the nearly full
-    /// networks.
+    /// A cache, for one round of allocation, of the nodes that are already attached to a set of
+    /// nearly full networks, by the IDs of those networks.
     preferred_cache: HashMap<Vec<String>, Vec<String>>,
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
@@ -75,14 +75,14 @@ pub(super) struct State {
     unallocated: BTreeMap<String, UnallocatedNetwork>,
     /// The stored attachments of each node.
     nodes: HashMap<String, Vec<AttachmentKey>>,
-    /// The end of the current pause; see [`PAUSE_PER_ATTACHMENT`].
+    /// The time until which the rate limit delays writes of node objects.
     nodes_paused_until: Option<Instant>,
-    /// The time at which [`Wait::PortRetry`] ends.
+    /// The time of the next attempt to stop old tasks whose published ports other services need.
     port_retry_at: Option<Instant>,
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
     /// The tasks that await allocation.
     new_tasks: BTreeMap<String, TaskInput>,
-    /// The claims of each task that [`awaits_start`].
+    /// The addresses and node attachments of each standalone container's task that waits to start.
     awaiting_start: HashMap<String, Vec<Claim>>,
     /// The task ID and service ID of each replacement that waits to start, by the old task's ID.
     successors: HashMap<String, (String, String)>,
@@ -160,7 +160,7 @@ impl State {
         pause_end.into_iter().chain(self.port_retry_at).min()
     }
 
-    /// Returns the number of nodes whose next write waits for the end of the pause.
+    /// Returns the number of nodes whose next write is delayed by the rate limit on node writes.
     fn paused_count(&self) -> usize {
         self.queue.waiter_count(&Wait::NodePause)
     }
@@ -197,12 +197,14 @@ impl State {
             });
         }
 
-        // Only committed writes may stay in the ledger, so that a failed write needs no rollback.
+        // Mark the chosen addresses and ports as free again. They count as used only once their
+        // writes commit, so that a failed write needs no rollback.
         for claim in std::mem::take(&mut self.tentative_claims) {
             self.ledger.remove(&claim);
         }
         self.preferred_cache.clear();
 
+        // Delay further node writes in proportion to the attachments that are rewritten unchanged.
         let rewritten: u32 = updates.iter().map(Update::kept_attachments).sum();
         let pause = (PAUSE_PER_ATTACHMENT * rewritten).min(PAUSE_MAX);
         if pause >= PAUSE_MIN {
@@ -274,7 +276,7 @@ impl State {
         self.track(&object);
     }
 
-    /// Replaces an object's claims in the ledger, and queues the objects that this affects.
+    /// Updates which addresses and ports an object uses, and queues the objects that this affects.
     fn replace_claims(&mut self, old: &[Claim], new: &[Claim]) {
         if old == new {
             return;
@@ -298,6 +300,7 @@ impl State {
             self.ledger.insert(claim);
         }
 
+        // Release what the object no longer uses, and wake the objects that wait for it.
         for claim in &old[kept..] {
             self.ledger.remove(claim);
             if self.ledger.is_held(claim) {
@@ -448,7 +451,7 @@ impl State {
     /// addresses, and how many are free. Waking only that many objects keeps the release of an
     /// address cheap, even if many tasks wait.
     fn available_capacity(&self) -> impl Iterator<Item = (&Wait, usize)> {
-        // `Capacity` and `TaskCapacity` sort first, so stop at the first other condition.
+        // The waits for a free address sort first, so stop at the first wait of another kind.
         let counts = self.queue.conditions().map_while(|wait| {
             let free = match wait {
                 Wait::Capacity(id) => self.ledger.ipam(id).map(Ipam::free),
@@ -569,14 +572,15 @@ impl State {
             ports.remove(&published_port(config));
         }
 
-        // Another service may request one of them later, so check again when requests change.
+        // Another service may later request a port that the old tasks still publish, so check again
+        // whenever a service's ports change.
         if !ports.is_empty() {
             self.queue
                 .park(Key::Predecessor(old_id.clone()), Wait::PortRequests);
         }
 
-        // Keep the contested ports: those that have left the service's endpoint too, and that have
-        // a second holder.
+        // Keep only the ports that are no longer allocated to the service, and that something
+        // besides its old tasks uses or requests.
         for config in service.endpoint.iter().flat_map(|endpoint| &endpoint.ports) {
             ports.remove(&published_port(config));
         }
@@ -585,7 +589,7 @@ impl State {
             return None;
         }
 
-        // Find the services that request them.
+        // Find the services that request the ports which the old tasks still publish.
         let mut claims = Vec::new();
         for (other, _) in self.services.values() {
             for config in other.spec.iter().flat_map(|spec| &spec.ports) {
@@ -619,6 +623,8 @@ impl State {
             _ => Err(Blocked::new(service_wait, None)),
         };
 
+        // Choose the addresses. A task of an earlier revision also needs virtual IPs in the
+        // networks that its service has left.
         let allocation = service.and_then(|service| {
             self.try_allocate(|planner| {
                 let networks = planner.task_attachments(&task, service.as_deref(), is_takeover)?;

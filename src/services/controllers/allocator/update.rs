@@ -31,7 +31,7 @@ pub(super) struct ServiceInput {
     pub legacy_networks: Vec<NetworkAttachmentConfig>,
     /// The requested ports and resolution mode.
     pub spec: Option<EndpointSpec>,
-    /// The current allocation.
+    /// The ports and virtual IPs that are currently allocated to the service.
     pub endpoint: Option<Endpoint>,
 }
 
@@ -82,7 +82,7 @@ pub(super) struct TaskInput {
 }
 
 impl TaskInput {
-    /// Returns `None` if the task needs no allocation.
+    /// Extracts the fields that determine a task's addresses, or `None` if it needs no allocation.
     pub(crate) fn of(task: &Task) -> Option<TaskInput> {
         needs_allocation(task).then(|| TaskInput {
             service_id: task.service_id.clone(),
@@ -110,7 +110,7 @@ pub(super) fn attachment_key(attachment: &NetworkAttachment) -> AttachmentKey {
     (attachment.network().id.clone(), address.unwrap_or_default())
 }
 
-/// A planned attachment.
+/// A network attachment whose addresses have been chosen, but not stored yet.
 #[derive(Debug)]
 pub(super) struct Attachment {
     pub network: Shared<Network>,

@@ -70,7 +70,7 @@ pub(super) fn needed(Stored { volume, record }: &Stored) -> Vec<Call> {
     detaches.chain(attaches.take(attaches_max)).collect()
 }
 
-/// The result of a successful call.
+/// The result of a successful call to a CSI plugin.
 pub(super) enum Done {
     Created(VolumeInfo),
     /// The publish context, which the node needs to mount the volume.
@@ -132,7 +132,8 @@ fn secrets(tx: &Tx, spec: &VolumeSpec) -> Result<BTreeMap<String, String>, Store
 }
 
 impl Intent {
-    /// Makes the call. It succeeds at once if the driver lacks the capability.
+    /// Sends the request to the CSI plugin. Succeeds without a call if the plugin lacks the
+    /// capability.
     pub(super) async fn perform(&self, controller: &dyn Controller) -> Result<Done, CallError> {
         let Capabilities { creates, attaches } = self.capabilities;
         let spec = self.before.volume.spec();
@@ -265,7 +266,7 @@ fn capability(spec: &VolumeSpec) -> csi::VolumeCapability {
         (Scope::MultiNode, Sharing::ReadOnly) => Mode::MultiNodeReaderOnly,
         (Scope::MultiNode, Sharing::OneWriter) => Mode::MultiNodeSingleWriter,
         (Scope::MultiNode, Sharing::All) => Mode::MultiNodeMultiWriter,
-        // Only SwarmKit accepts such a volume.
+        // CSI has no mode for a multi-node volume that is not shared. Only SwarmKit accepts one.
         (Scope::MultiNode, Sharing::None) => Mode::Unknown,
     };
 
@@ -370,6 +371,8 @@ impl Call {
             new.record.may_exist = intent.before.record.may_exist;
         }
 
+        // If the call will be retried, store its error on the node's attachment, or else on the
+        // volume.
         new.record.error.clear();
         if needed(&old).contains(self) {
             match self.node_id() {

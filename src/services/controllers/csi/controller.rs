@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 
 use crate::api::csi;
 
-/// A failed call.
+/// The failure of a call to a CSI plugin, classified by whether the call may have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
     /// The request was not sent.
@@ -27,9 +27,9 @@ pub(crate) enum CallError {
 /// The calls that a driver supports.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Capabilities {
-    /// Create and delete.
+    /// Whether the CSI driver can create and delete volumes.
     pub creates: bool,
-    /// Attach and detach.
+    /// Whether the CSI driver can attach volumes to nodes and detach them.
     pub attaches: bool,
 }
 

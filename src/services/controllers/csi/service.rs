@@ -53,10 +53,10 @@ async fn wait_for_volume(store: &Store) {
     }
 }
 
-/// A worker's task. Dropping it cancels the call in flight.
+/// A handle to the background task that reconciles one volume. Dropping it cancels any plugin call.
 struct Running {
     changed: Arc<Notify>,
-    /// The IDs of the nodes that have a publish status.
+    /// The IDs of the nodes on which the volume is attached, or is being attached or detached.
     nodes: BTreeSet<String>,
     _task: AbortOnDropHandle<Option<()>>,
 }
@@ -140,7 +140,7 @@ impl Workers {
 }
 
 impl Reconciler for Workers {
-    /// The IDs of stale records.
+    /// The IDs of the volume records to delete, because their volumes no longer exist.
     type Work = Vec<String>;
     type Outcome = ();
     const NAME: &'static str = "cluster-volumes";

@@ -44,7 +44,7 @@ impl Stored {
     }
 }
 
-/// The next change of a volume.
+/// The next change to a volume's stored state that needs no call to its CSI plugin.
 pub(super) enum Transition {
     None,
     Update(Box<Stored>),
@@ -52,15 +52,16 @@ pub(super) enum Transition {
     Delete,
 }
 
-/// The stored inputs of a volume's transitions.
+/// The stored state from which a volume's next attach or detach is decided.
 pub(super) struct Facts {
     pub stored: Stored,
-    /// The IDs of the nodes on which a task holds the volume.
+    /// The IDs of the nodes on which a task uses the volume, or may yet use it.
     held_on: BTreeSet<String>,
     /// The existing nodes on which the volume is in use or published, by ID.
     nodes: BTreeMap<String, Arc<Node>>,
-    /// The claim of a task whose replica should own this volume within its group. Ownership is
-    /// derived from the tasks, because a SwarmKit leader does not record it.
+    /// The mount by which a task writes to this volume through its group, so that the volume should
+    /// be reserved for the task's replica. It is derived from the tasks, because a SwarmKit leader
+    /// does not record such reservations.
     owning_claim: Option<Claim>,
     /// Whether a Docker Engine is a manager, as during a migration. That Engine may have been the
     /// leader, and moved the volume without updating our record.
@@ -111,7 +112,8 @@ impl Facts {
         })
     }
 
-    /// Decides the next change. The nodes in `lingering` keep the volume even if they are idle.
+    /// Decides the volume's next state change. It stays attached to the nodes in `lingering` even
+    /// if no task uses it there.
     pub(super) fn transition(&self, lingering: &BTreeSet<String>) -> Transition {
         let Stored { volume, record } = &self.stored;
         if volume.pending_delete && !state::is_created(volume) && !record.may_exist {

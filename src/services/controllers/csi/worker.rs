@@ -27,7 +27,8 @@ use crate::storage::{Store, StoreError, Tx};
 pub(super) const LINGER: Duration = Duration::from_secs(2);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Long, because a driver may abandon its work when the call is cancelled.
+/// The time limit of a CSI call. It is long, because a driver may abandon its work when the call is
+/// cancelled.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 pub(super) const RETRY_MAX: Duration = Duration::from_secs(30);
@@ -90,10 +91,10 @@ struct Retry {
     backoff: Backoff,
 }
 
-/// When a worker takes its next step.
+/// The time at which a volume is next reconciled.
 enum Next {
     Now,
-    /// After a change, or at this time.
+    /// Reconcile the volume again after a relevant change, or at this time if one is given.
     Later(Option<Instant>),
 }
 
@@ -190,7 +191,8 @@ impl Worker {
         .await
     }
 
-    /// Returns the IDs of the nodes that have been idle for less than [`LINGER`].
+    /// Returns the IDs of the nodes that stopped using the volume so recently that it stays
+    /// attached.
     fn lingering_nodes(&mut self, facts: &Facts, now: Instant) -> BTreeSet<String> {
         let known = std::mem::take(&mut self.linger_ends);
         let mut lingering = BTreeSet::new();

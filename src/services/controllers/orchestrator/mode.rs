@@ -91,7 +91,7 @@ impl Pending {
     }
 }
 
-/// The input, working state and result of one pass.
+/// The input, working state and result of one round of an orchestrator's reconciliation.
 pub(crate) struct Pass<M> {
     /// The work to do. The services and job slots that remain in it afterwards need another pass.
     pub pending: Pending,

@@ -152,8 +152,8 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     batch.commit().await
 }
 
-/// Advances the slot of each task by one step, and records when to requeue the task. Skips tasks
-/// that have been told to stop or that belong to another service mode.
+/// Runs one reconciliation step for the replica of each task, and records when to requeue the task.
+/// Skips tasks that have been told to stop or that belong to another service mode.
 async fn advance_slots<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
@@ -198,6 +198,8 @@ async fn advance_slots<M: ServiceMode>(
     })
     .await?;
 
+    // Requeue each task: for a restart, for the end of its wait, or at once if more may be
+    // possible.
     for (due, outcome) in tasks.into_iter().zip(outcomes) {
         let outcome = outcome.flatten().unwrap_or_default();
         match outcome
@@ -223,7 +225,8 @@ pub(super) async fn suspend_tasks(
     let service = Arc::clone(service);
     let input = Input::new(now, Request::Continue);
 
-    // Find the slots that need a change in a view, so that the others cost no transaction.
+    // Find the replicas that need a change in a read-only snapshot, so that the others cost no
+    // write transaction.
     let ids = read(store, move |view| {
         let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
         let mut ids = Vec::new();

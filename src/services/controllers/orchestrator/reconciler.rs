@@ -44,15 +44,16 @@ const NODES_PER_PASS: usize = if cfg!(test) { 8 } else { 128 };
 pub(crate) struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
-    /// The result of [`keeps_tasks`] by node ID.
+    /// Whether each node, by ID, can keep its tasks: it is not down, drained or disconnected.
     keeps_tasks: HashMap<String, bool>,
-    /// IDs of the services of this mode.
+    /// The IDs of the services that this orchestrator manages.
     services: HashSet<String>,
     /// The secret IDs of the tasks that have not started yet, by task ID. Removing one of those
     /// secrets must keep the task from starting.
     unstarted_secrets: HashMap<String, Vec<String>>,
     wakeups: Wakeups,
-    /// `history` and `mode` are moved into each pass, and are empty until it returns them.
+    /// The restart counts. Like `mode`, they are moved into each round of reconciliation, and are
+    /// empty until it returns them.
     history: RestartHistory,
     mode: M,
     updates: Updates,
@@ -60,7 +61,7 @@ pub(crate) struct Orchestrator<M> {
     pending: Pending,
     /// The service with which the next pass begins, or empty for the one with the lowest ID.
     first_service_id: String,
-    /// The time at which `pending` became non-empty.
+    /// The time at which the work queue became non-empty.
     pending_since: Option<Instant>,
     loaded_at: Timestamp,
 }
@@ -142,8 +143,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     }
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        // Tasks of deleted services can only be found by a full scan. The other modes use the
-        // index.
+        // The orchestrator that removes the tasks of deleted services must scan all tasks to find
+        // them. The others read only their own services' tasks, through the index.
         if M::REMOVES_OWNERLESS_TASKS {
             return load_alone(self, view, now);
         }

@@ -147,8 +147,7 @@ fn read_slot_data(view: &ReadTx, service: &Service) -> Result<BTreeMap<u64, Slot
 
 /// The tasks of a service, in as much detail as its reconciliation needs.
 enum Tasks {
-    /// Only the occupied slot numbers, if no existing task has to change. See
-    /// [`SteadyCheck::into_steady_slots`].
+    /// Only the replica numbers in use, which is enough if no existing task has to change.
     Steady(Vec<u64>),
     All(Vec<Arc<Task>>),
 }
@@ -164,8 +163,9 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     let counts = view.task_counts_of_service(id);
     let runnable_count = counts.sum(|desired, _| desired <= task::COMPLETE);
 
-    // Try the cheap check first. If it fails, the tasks are read twice, so skip it when the counts
-    // or a running update show that it would fail.
+    // First try to confirm that no existing task has to change, without keeping the tasks in
+    // memory. If that fails, the tasks are read twice, so skip it when the counts or a running
+    // update show that it would fail.
     if !is_in_progress(&service) && runnable_count <= task::replicas(&service) {
         let mut check = SteadyCheck::default();
         view.each::<Task>(by_service.clone(), |task| check.add(&service, task))?;

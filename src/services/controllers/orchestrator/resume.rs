@@ -17,7 +17,7 @@ use crate::storage::{By, ReadTx, StoreError};
 /// The unfinished work for one service mode.
 #[derive(Debug, Default)]
 pub(crate) struct UnfinishedWork {
-    /// The IDs of all services of the mode.
+    /// The IDs of all services that this orchestrator manages.
     pub services: HashSet<String>,
     /// The services and tasks to reconcile.
     pub pending: Pending,
@@ -30,14 +30,15 @@ pub(crate) struct UnfinishedWork {
 /// and those of deleted services if the mode removes them.
 pub(crate) struct WorkSearch {
     unfinished: UnfinishedWork,
-    /// Every service by ID, with `None` for those of other modes.
+    /// Every service by ID, with `None` for those that another orchestrator manages.
     services: HashMap<String, Option<OwnService>>,
     restart_records: HashMap<SlotKey, Vec<RestartRecord>>,
 }
 
 struct OwnService {
     service: Arc<Service>,
-    /// `None` unless the service is replicated and has a task.
+    /// The check whether the service needs reconciling. `None` unless it is replicated and has a
+    /// task.
     steady_check: Option<SteadyCheck>,
 }
 
@@ -63,7 +64,7 @@ impl WorkSearch {
         })
     }
 
-    /// Returns the IDs of the services of the mode.
+    /// Returns the IDs of the services that this orchestrator manages.
     pub(super) fn service_ids(&self) -> Vec<String> {
         self.unfinished.services.iter().cloned().collect()
     }

@@ -42,7 +42,7 @@ const CHECKS_MAX: usize = 256;
 /// The queue of pending status checks.
 #[derive(Debug, Default)]
 pub(super) struct StatusChecks {
-    /// The watched services, by ID.
+    /// The services whose task events trigger a check of their status, by ID.
     watched: HashMap<String, Watch>,
     /// The due time and service ID of each pending check.
     by_time: BTreeSet<(Instant, String)>,
@@ -133,15 +133,15 @@ pub(crate) struct StatusCheck {
 /// The trigger of a service's next status check.
 #[derive(Default)]
 enum NextCheck {
-    /// No outcome is pending, so the service need not be watched.
+    /// No status change is expected, so the service's tasks need not be watched.
     #[default]
     Never,
     OnEvent,
-    /// After this time, or on an earlier event.
+    /// Check the service's status again after this time, or on an earlier event.
     After(Duration),
 }
 
-/// An outcome to store, with the version of the service from which it was derived.
+/// A change to a service's status, with the version of the service from which it was derived.
 struct StatusWrite(Arc<Service>, Outcome);
 
 enum Outcome {
@@ -158,8 +158,8 @@ impl AsRef<str> for StatusWrite {
     }
 }
 
-/// Performs the checks. The tasks are read outside a transaction, so that a large service does not
-/// block other writers.
+/// Derives the status of each service from its tasks, and stores any change. The tasks are read
+/// outside a transaction, so that a large service does not block other writers.
 pub(super) async fn perform(
     store: &Store,
     mut checks: Vec<StatusCheck>,
@@ -190,7 +190,7 @@ pub(super) async fn perform(
     Ok(checks)
 }
 
-/// Returns the outcome to record for a service, if any, and the trigger of its next check.
+/// Returns the status change that a service's tasks call for, if any, and when to check again.
 fn evaluate(
     view: &ReadTx,
     service: &Service,
@@ -200,8 +200,8 @@ fn evaluate(
         return Ok((None, NextCheck::Never));
     }
 
-    // An outcome is not stored if the service has changed meanwhile, so always check again after
-    // one.
+    // A status change is not stored if the service has been modified meanwhile, so always check
+    // again after proposing one.
     let soon = NextCheck::After(Duration::ZERO);
     if may_have_failed(view, service) {
         return Ok(match run_status(view, service)? {
@@ -220,7 +220,7 @@ fn evaluate(
         RevisionState::Good
     };
 
-    // Read the tasks only if some outcome is pending.
+    // Read the tasks only if they could change the service's status.
     let is_below_goal = state.is_unconfirmed() && state < goal;
     let awaits_success = awaits_success_status(view, service);
     if !is_below_goal && !awaits_success && !is_paused(service) {
@@ -255,7 +255,7 @@ fn may_have_failed(view: &ReadTx, service: &Service) -> bool {
         && counts.sum(|desired, state| desired <= COMPLETE && state != COMPLETE) == 0
 }
 
-/// Stores an outcome, unless the service has changed since the check read it.
+/// Stores a service's new status, unless the service has changed since that status was derived.
 fn record(
     tx: &mut Tx,
     StatusWrite(checked, outcome): &StatusWrite,

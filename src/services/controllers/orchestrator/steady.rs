@@ -8,12 +8,13 @@ use crate::api::types::{Service, Task};
 use crate::services::model::rollout::{is_in_progress, is_outdated};
 use crate::services::model::workload::{Goal, Workload};
 
-/// The check for one service. Its tasks can be added in any order.
+/// A summary of a service's tasks, which tells whether it needs any work other than scaling up. The
+/// tasks can be added in any order.
 #[derive(Debug, Default)]
 pub(crate) struct SteadyCheck {
-    /// The slot of each task that has not been told to stop.
+    /// The replica number of each task that has not been told to stop.
     runnable_slots: Vec<u64>,
-    /// The slot of each other task.
+    /// The replica number of each task that has been told to stop.
     stopped_slots: Vec<u64>,
     has_outdated_task: bool,
 }

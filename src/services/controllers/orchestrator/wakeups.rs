@@ -16,7 +16,7 @@ const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 pub(super) const AT_ONCE: Wake = Wake::After(Duration::ZERO);
 
-/// A task whose slot should take its next step now.
+/// A task whose replica should be reconciled now.
 #[derive(Debug)]
 pub(crate) struct DueTask {
     pub id: String,
@@ -33,7 +33,8 @@ impl AsRef<str> for DueTask {
 
 #[derive(Debug, Default)]
 pub(super) struct Wakeups {
-    /// The trigger of each task, and the due time of its entry in `by_time`.
+    /// The event for which each blocked task waits, and the time at which its timer expires, if
+    /// any.
     by_task: HashMap<String, (Wake, Option<Instant>)>,
     /// The due time and ID of each task that waits for a time.
     by_time: BTreeSet<(Instant, String)>,
@@ -45,7 +46,7 @@ pub(super) struct Wakeups {
 }
 
 impl Wakeups {
-    /// Schedules the task with this ID, in place of any earlier entry.
+    /// Sets when the task with this ID is next reconciled, replacing any earlier trigger.
     pub(super) fn schedule(&mut self, id: String, wake: Wake, now: Instant) {
         self.cancel(&id);
 

@@ -11,17 +11,17 @@
 
 use std::collections::BTreeMap;
 
-/// The number of buckets, each a range of raft indexes, in which sizes are summed.
+/// The number of buckets, each a range of raft indexes, in which the history's size is summed.
 const RANGES: u64 = 65_536;
 
-/// A value for each kind of content.
+/// One value for each category of the change history: deleted data, old specs and change records.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct ByContent<T> {
     /// The data of deleted secrets and configs.
     pub data: T,
     /// The specs that no longer describe an existing object.
     pub specs: T,
-    /// All else: who changed what, and the current specs.
+    /// The rest of the history: who changed what, and the current specs.
     pub records: T,
 }
 
@@ -42,7 +42,7 @@ impl Cutoffs {
     }
 }
 
-/// Sizes in bytes, by the exclusive end of a range of indexes.
+/// A histogram of the history's size in bytes, by the exclusive end of a range of raft indexes.
 #[derive(Default)]
 struct Sizes(BTreeMap<u64, u64>);
 
@@ -65,7 +65,7 @@ impl Sizes {
     }
 }
 
-/// The size of the history, by stack, content and age.
+/// The size of the change history, by stack, category (data, specs or records) and age.
 pub(super) struct Usage {
     range_width: u64,
     stacks: BTreeMap<String, ByContent<Sizes>>,
@@ -91,8 +91,8 @@ impl Usage {
         *sizes.0.entry(range_end).or_default() += bytes;
     }
 
-    /// Raises the `current` cutoffs so that at most `limit` bytes remain. Returns `None` if the
-    /// history already fits.
+    /// Raises the raft indexes below which history is deleted, so that at most `limit` bytes
+    /// remain. Returns `None` if the history already fits.
     pub(super) fn cutoffs(&self, limit: u64, current: &Cutoffs) -> Option<Cutoffs> {
         let total = |sizes: &ByContent<Sizes>| {
             sizes.data.total() + sizes.specs.total() + sizes.records.total()
@@ -117,7 +117,8 @@ impl Usage {
     }
 }
 
-/// Returns the size to which the largest `totals` must shrink, or `None` if all fit into `limit`.
+/// Given the size of each stack's history, returns the cap per stack that brings their sum within
+/// `limit`, or `None` if it already is.
 fn allowance(mut totals: Vec<u64>, limit: u64) -> Option<u64> {
     totals.sort_unstable();
     let mut free = limit;

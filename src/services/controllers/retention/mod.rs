@@ -28,10 +28,11 @@ use crate::storage::{Query, ReadTx, Source as _, Store, StoreError, Tx};
 use budget::{Content, Cutoffs, Usage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// After a sweep, one check is skipped per this many rows, which bounds its share of the CPU.
+/// After garbage-collecting the history, one periodic check is skipped per this many stored rows.
+/// That bounds the collector's share of the CPU.
 const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
-/// The most edits that one scan collects, to bound its memory.
+/// Maximum number of history rows that one scan selects to delete or shrink, to bound its memory.
 const EDITS_MAX: usize = 50_000;
 /// Maximum rounds of size-based eviction per sweep. Under a steady flood of writes, every scan
 /// would find the history too large again, and the sweep would never end.
@@ -84,7 +85,8 @@ pub(crate) async fn sweep_periodically(store: Store) {
     }
 }
 
-/// Deletes what exceeds `settings` at the Unix time `now`. Returns when the next row expires.
+/// Deletes the history that exceeds the retention `settings` at the Unix time `now`. Returns when
+/// the next row expires.
 pub(crate) async fn sweep(
     store: &Store,
     settings: Settings,
@@ -114,9 +116,10 @@ pub(crate) async fn sweep(
     }
 }
 
-/// A change that a sweep makes to a row.
+/// A change that garbage collection makes to a row of the history.
 enum Edit {
-    /// Deletes the row. If a horizon is given, first advances it to mark the history as incomplete.
+    /// Deletes the row. If `horizon_id` is given, first advances that compaction marker, which says
+    /// how far back the history is complete.
     Delete {
         id: String,
         horizon_id: Option<String>,
@@ -125,7 +128,7 @@ enum Edit {
     DropSpec { id: String },
 }
 
-/// The limit for which a record is deleted.
+/// The retention limit, age or size, because of which a history record is deleted.
 #[derive(Clone, Copy)]
 enum Limit {
     Age,
@@ -139,9 +142,11 @@ struct ObjectScan {
     specs: u64,
     /// The digests of the specs that newer records have.
     digests: HashSet<Vec<u8>>,
-    /// The index of the change that replaced or removed the next spec; `None` if it is current.
+    /// The raft index of the change that replaced or removed the next spec that the scan will meet,
+    /// or `None` if that is the object's current spec.
     superseded_at: Option<u64>,
-    /// Set once a record is deleted. All older ones follow it, so that no gap arises.
+    /// The limit that has caused one of the object's records to be deleted. All its older records
+    /// are then deleted too, so that its history has no gap.
     cut_by: Option<Limit>,
 }
 
@@ -150,17 +155,17 @@ struct HistoryScan {
     settings: Settings,
     now: i64,
     cutoffs: Cutoffs,
-    /// The last [`EDITS_MAX`] edits, to be applied in reverse.
+    /// The last [`EDITS_MAX`] rows selected to be deleted or shrunk. They are processed in reverse.
     edits: VecDeque<Edit>,
-    /// The horizons after the edits, by ID.
+    /// The new compaction markers, which say how far back the history is complete, by row ID.
     horizons: BTreeMap<String, HistoryRecord>,
-    /// The size of what remains.
+    /// The size of the history that remains after the deletions.
     usage: Usage,
     next_expiry: Option<i64>,
 }
 
 impl HistoryScan {
-    /// Finds the edits that `settings` and `cutoffs` call for.
+    /// Scans the history for the rows to delete or shrink under the limits on age, count and size.
     fn run(
         view: &ReadTx,
         settings: Settings,
@@ -178,8 +183,8 @@ impl HistoryScan {
         };
 
         let mut object = ObjectScan::default();
-        // The edits are applied in the reverse of this order. Secret data is thus deleted before
-        // the records that a purge needs to find it, and an expired horizon before its ID is
+        // Rows are deleted in the reverse of this scan order. Secret data thus goes before the
+        // records that a purge needs to find it, and an expired compaction marker before its ID is
         // reused.
         for part in [Part::Changes, Part::Data, Part::StackHorizons] {
             view.try_each_record(part.query(), |row| {
@@ -221,7 +226,8 @@ impl HistoryScan {
             object.cut_by.get_or_insert(Limit::Size);
         }
         match object.cut_by {
-            // A purge cannot be undone, so deleting its record need not advance a horizon.
+            // A purge cannot be undone, so deleting its record need not mark the history as
+            // incomplete.
             Some(_) if verb == Verb::Purge => self.delete(id),
             Some(limit) => self.delete_behind_horizon(view, id, &record, limit)?,
             None => self.keep_change(object, id, verb, record),
@@ -252,6 +258,7 @@ impl HistoryScan {
         let is_redundant = is_repeated && verb != Verb::Remove;
         object.specs += u64::from(has_spec && !is_redundant);
 
+        // Only a spec that has been replaced or removed may be dropped.
         if has_spec && let Some(index) = object.superseded_at {
             let spec = std::mem::take(&mut record.object);
             let is_surplus = is_redundant || object.specs > self.settings.specs.max(1);
@@ -304,7 +311,8 @@ impl HistoryScan {
         Ok(())
     }
 
-    /// Merges a stack's expired horizon into the cluster's, so that removed stacks leave no rows.
+    /// Merges a stack's expired compaction marker, which says how far back its history is complete,
+    /// into the cluster's marker, so that removed stacks leave no rows.
     fn visit_horizon(
         &mut self,
         view: &ReadTx,

@@ -86,7 +86,7 @@ pub struct Placement {
 /// The result of committing a decision.
 #[derive(Debug, Clone)]
 pub enum CommitResult {
-    /// The decision is stored, or places no task and is no longer needed.
+    /// The scheduling decision was stored, or was not an assignment and has become unnecessary.
     Done,
     /// The placement is stale or the write failed. Holds the current task, if it still exists.
     Rejected(Option<Arc<Task>>),

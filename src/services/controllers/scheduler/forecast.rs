@@ -97,7 +97,8 @@ impl Forecast {
         self.place()
     }
 
-    /// Runs passes until one places no task. Returns the task ID and node ID of each placement.
+    /// Runs the scheduler until it places no more tasks. Returns the task ID and node ID of each
+    /// placement.
     fn place(&mut self) -> Vec<(String, String)> {
         let mut placed = Vec::new();
         loop {

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use crate::services::model::filters::SpreadLabel;
 use crate::services::model::filters::nodes::{HashMap, NodeIndex, Nodes};
 
-/// A service's task counts.
+/// The number of a service's tasks on each node and in each topology domain.
 #[derive(Default)]
 pub(super) struct Load {
     by_node: HashMap<NodeIndex, i64>,
-    /// By branch number. A branch is a topology domain, such as one zone or one rack in that zone.
+    /// The service's task count in each branch, by branch number. A branch is a topology domain,
+    /// such as one zone or one rack in that zone.
     by_branch: HashMap<usize, i64>,
-    /// The branches that contain each node, outermost first.
+    /// The topology domains that contain each node, outermost first.
     branches: HashMap<NodeIndex, Vec<usize>>,
 }
 
@@ -19,7 +20,8 @@ impl Load {
     pub(super) fn of(nodes: &Nodes, service: &str, spread: &[SpreadLabel]) -> Load {
         let mut load = Load::default();
 
-        // Number the branches. Each is identified by its parent branch and its own label value.
+        // Number the topology domains. Each is identified by its parent domain and its own label
+        // value.
         if !spread.is_empty() {
             let mut numbers = BTreeMap::new();
             for index in nodes.ranking().chain(nodes.with_service(service)) {

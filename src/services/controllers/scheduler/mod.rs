@@ -109,7 +109,7 @@ impl SchedulerLoop {
     }
 }
 
-/// The decisions of one pass.
+/// The task assignments and other writes that one scheduling round has decided on.
 pub struct Pass {
     decisions: Vec<Decision>,
     maintenance_ops: Vec<MaintenanceOp>,
@@ -117,7 +117,8 @@ pub struct Pass {
 }
 
 impl TaskLoader for SchedulerLoop {
-    /// The new model. It is built without the lock, so that no query waits for the load.
+    /// The scheduler's new cache of the cluster. It is built without the lock, so that no query
+    /// waits for the load.
     type Partial = State;
 
     fn loads_tasks_in(_desired: i32, observed: i32) -> bool {
@@ -158,8 +159,9 @@ impl Reconciler for SchedulerLoop {
     type Outcome = Vec<(Arc<str>, CommitResult)>;
     const NAME: &'static str = "scheduler";
 
-    /// Long enough for each node to get several tasks in one pass. They then share an assignment
-    /// message, and the allocator attaches the node to all their networks in one write.
+    /// The pause between scheduling rounds during a burst is long enough for each node to get
+    /// several tasks per round. They then share an assignment message, and the allocator attaches
+    /// the node to all their networks in one write.
     const BURST_COOLDOWN: Duration = Duration::from_millis(500);
 
     fn interests(&self) -> Vec<Interest> {

@@ -26,7 +26,7 @@ const PLACEMENTS_MAX: usize = 10_000;
 /// Maximum number of queued tasks whose "no suitable node" message is written in one pass.
 const EXPLANATIONS_MAX: usize = 2_000;
 
-/// The decisions of a pass so far, and its remaining budget.
+/// The decisions of a scheduling round so far, and how many more it may make.
 pub(super) struct PassState {
     pub now: Instant,
     decisions: Vec<Decision>,
@@ -51,7 +51,7 @@ impl PassState {
 }
 
 impl State {
-    /// Runs a pass. Returns its decisions and, if work remains, the time of the next pass.
+    /// Runs one scheduling round. Returns its decisions and, if work remains, the time of the next.
     pub fn pass(&mut self, now: Instant) -> (Vec<Decision>, Option<Instant>) {
         let changed_nodes = self.nodes.take_changed();
         let mut pass = PassState {
@@ -162,6 +162,7 @@ impl State {
                     filter => filter.describe(1),
                 };
 
+                // Write the reason to the task's status only if it has changed.
                 let preassigned = self.unconfirmed.get_mut(task_id)?;
                 let node_id = preassigned.node_id.clone();
                 let reported = preassigned.reported_rejection.replace(reason.clone());
@@ -195,6 +196,7 @@ impl State {
             return;
         };
 
+        // If only a cluster volume rules out some node, name that volume in the tasks' error.
         if !group.requirements.claims.is_empty() {
             let nodes = self.nodes.ranking();
             let rejected = nodes.filter(|at| blocked.is_rejected_by(*at, Filter::ClusterVolume));
@@ -226,6 +228,7 @@ impl State {
         let (service, version) = &group.key;
         let key_inputs = self.sort_key_inputs(service, version.unwrap_or(0), pass.now);
 
+        // Use the tasks' preferred nodes for as long as the tasks fit there.
         while !pass.is_exhausted()
             && let Some((index, placement)) = self.best_preferred(&key_inputs, &group.requirements)
             && let Some((_, task_id)) = group.tasks.pop_first()
@@ -233,6 +236,7 @@ impl State {
             self.assign(task_id, service, index, placement, pass);
         }
 
+        // Place the other tasks on the best nodes, and remember why each node was rejected.
         let mut candidates = Candidates::new(key_inputs, &group.requirements.spread, &self.nodes);
         let mut rejections: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
@@ -273,8 +277,8 @@ impl State {
         })
     }
 
-    /// Places the tasks that fit on their home, the node with their local volumes. The other tasks
-    /// stay queued, because a later placement in this pass can still determine their home.
+    /// Places the tasks that fit on the node with their local volumes. The other tasks stay queued,
+    /// because a later placement in this round can still decide where a shared volume will be.
     fn place_on_homes(&mut self, group: &mut Group, pass: &mut PassState) {
         if !self.has_volumes(group) {
             return;
@@ -357,6 +361,7 @@ impl State {
                 }
             };
 
+            // Assign the task, or leave it waiting. The reason is written only if it has changed.
             match attempt {
                 Ok((index, placement)) => self.assign(task_id, &service, index, placement, pass),
                 Err(reason) => {

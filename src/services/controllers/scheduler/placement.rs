@@ -143,7 +143,7 @@ pub(crate) struct Flat {
     cursor: Option<Rank>,
     /// Nodes that have a task of the service. `None` until all nodes without one are used up.
     with_service: Option<NodeQueue>,
-    /// Nodes with many failures come after all others.
+    /// The nodes on which the service keeps failing, which are tried after all others.
     faulty: NodeQueue,
 }
 
@@ -206,9 +206,10 @@ impl Flat {
 #[derive(Debug)]
 pub(crate) struct Tree {
     key_inputs: SortKeyInputs,
-    /// Parents come before their children; the first is the root.
+    /// The topology domains, such as zones and racks. Parents precede their children, and the first
+    /// is the whole cluster.
     vertices: Vec<Vertex>,
-    /// The position in `vertices` of each node's leaf.
+    /// The position in `vertices` of each node's innermost topology domain.
     leaf_of: HashMap<NodeIndex, usize>,
 }
 
@@ -217,11 +218,12 @@ pub(crate) struct Tree {
 struct Vertex {
     parent: Option<usize>,
     label_value: String,
-    /// Active tasks of the service on all nodes below, whether or not they can take another.
+    /// The service's active tasks on all nodes in this topology domain, including nodes that are
+    /// full.
     service_tasks: u64,
-    /// The children that may still accept a task, best first.
+    /// The subdomains, such as a zone's racks, that may still accept a task, least loaded first.
     open_children: BTreeSet<ChildKey>,
-    /// The nodes of a leaf.
+    /// The candidate nodes, if this is an innermost topology domain.
     queue: NodeQueue,
 }
 
@@ -296,7 +298,8 @@ impl Tree {
                 return Some(key.rank.index);
             }
 
-            // This branch has no nodes left. Close it, and descend again from the root.
+            // This topology domain has no candidate nodes left. Exclude it, and search again from
+            // the root.
             if vertex == ROOT {
                 return None;
             }
@@ -322,8 +325,8 @@ impl Tree {
         }
     }
 
-    /// Adds a vertex to its parent's `open_children`. If no node is left below the vertex, `next`
-    /// closes it again when it descends there.
+    /// Makes a topology domain a candidate within its parent. If it has no node left, the next
+    /// search that reaches it excludes it again.
     fn open(&mut self, vertex: usize) {
         if let Some((parent, entry)) = self.entry(vertex) {
             self.vertices[parent].open_children.insert(entry);

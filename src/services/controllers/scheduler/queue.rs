@@ -20,11 +20,12 @@ pub struct GroupId(u64);
 /// A task's sequence number, which orders placement within its group.
 pub(crate) type ArrivalNumber = u64;
 
-/// Service ID and index of the spec version.
+/// The service ID and spec version by which pending tasks are grouped.
 pub(crate) type GroupKey = (Arc<str>, Option<u64>);
 
-/// Minimum interval between rewrites of a group's explanation. Each task adds
-/// [`REWRITE_INTERVAL_PER_TASK`], so that node churn does not rewrite a large group repeatedly.
+/// Minimum interval between rewrites of the status error of a group of unschedulable tasks. Each
+/// task adds [`REWRITE_INTERVAL_PER_TASK`], so that node churn does not rewrite a large group
+/// repeatedly.
 const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
@@ -32,26 +33,27 @@ const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 /// all nodes in every pass.
 const CACHE_BYTES_MAX: usize = 32 << 20;
 
-/// Interchangeable tasks.
+/// Pending tasks with the same service revision and requirements, which are scheduled together.
 #[derive(Debug)]
 pub struct Group {
     pub key: GroupKey,
     pub requirements: Arc<Requirements>,
     /// The task IDs, oldest first.
     pub tasks: BTreeMap<ArrivalNumber, Arc<str>>,
-    /// `Some` if the group fitted on no node when it was last scheduled.
+    /// The reasons why no node fits, if these tasks were unschedulable at the last attempt.
     pub blocked: Option<Blocked>,
     explanation: WrittenExplanation,
 }
 
-/// The explanation last written to a blocked group's tasks.
+/// The status error that was last written to a group of unschedulable tasks.
 #[derive(Debug, Default)]
 struct WrittenExplanation {
-    /// Empty if the tasks have different explanations.
+    /// The scheduling error, or an empty string if the tasks have different errors.
     text: String,
-    /// Tasks to which `text` has not been written yet.
+    /// The tasks whose status does not have the current scheduling error yet.
     unwritten: BTreeSet<ArrivalNumber>,
-    /// The earliest time at which `text` may change.
+    /// The earliest time at which the rate limit allows the tasks' scheduling error to be
+    /// rewritten.
     next_rewrite: Option<Instant>,
 }
 
@@ -68,7 +70,8 @@ pub struct Blocked {
 }
 
 impl Blocked {
-    /// Counts `rejections`, which has one entry per node index.
+    /// Counts the nodes that each filter has rejected, given the rejecting filter for each node
+    /// index.
     pub fn new(rejections: Vec<Option<Filter>>) -> Blocked {
         let mut filter_counts = FilterCounts::default();
         for filter in rejections.iter().flatten() {
@@ -124,12 +127,12 @@ impl Blocked {
     }
 }
 
-/// The explanations to write for a group.
+/// The status errors to write for a group of unschedulable tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Explanations {
-    /// The task ID and text of each explanation to write now.
+    /// The task ID and text of each scheduling error to write now.
     pub tasks: Vec<(Arc<str>, String)>,
-    /// The time at which more are due, if any were held back.
+    /// The time at which to write further scheduling errors, if a rate limit has delayed any.
     pub next_pass_at: Option<Instant>,
 }
 
@@ -152,6 +155,8 @@ impl Group {
             (None, counts) => format!("no suitable node ({counts})"),
         };
 
+        // If the reason has changed, queue a rewrite of all tasks, as soon as the rate limit
+        // allows.
         if text != self.explanation.text {
             match self.explanation.next_rewrite {
                 Some(next_rewrite) if now < next_rewrite => {
@@ -188,7 +193,7 @@ impl Group {
     }
 }
 
-/// The pending groups.
+/// The scheduler's queue of pending tasks, in groups of interchangeable ones.
 #[derive(Debug, Default)]
 pub struct Queue {
     groups: BTreeMap<GroupId, Group>,

@@ -20,7 +20,7 @@ use crate::services::model::filters::nodes::{NodeIndex, Nodes, TaskUsage};
 /// One service's movable tasks, which are interchangeable.
 #[derive(Debug)]
 pub(crate) struct MovableTasks {
-    /// A representative task.
+    /// One of the service's tasks, whose scheduling requirements stand for those of all.
     pub example: Task,
     /// Task IDs by node ID.
     pub tasks_by_node: BTreeMap<String, Vec<Arc<str>>>,
@@ -104,7 +104,7 @@ fn score(nodes: &Nodes, load: &Load, index: NodeIndex) -> ((Vec<i64>, i64), u32)
     (load.score(index), active)
 }
 
-/// Returns the highest-scoring node that has a movable task.
+/// Returns the most loaded node that has a task which a rebalance may move.
 fn most_loaded(nodes: &Nodes, load: &Load, movable: &MovableTasks) -> Option<NodeIndex> {
     movable
         .tasks_by_node

@@ -53,11 +53,12 @@ pub struct State {
     /// The current spec version by service ID. Every service has an entry.
     pub spec_versions: HashMap<Arc<str>, Option<u64>>,
     pub unconfirmed: Unconfirmed,
-    /// The spec versions of withdrawn tasks that have no node, by service ID and task ID.
+    /// The spec versions of the tasks that were told to stop before they got a node, by service ID
+    /// and task ID.
     pub withdrawn: HashMap<Arc<str>, BTreeMap<Arc<str>, u64>>,
     /// The tasks that replace a running one and have not been told to start, by ID.
     successors: BTreeMap<Arc<str>, Successor>,
-    /// The IDs of those tasks, by the ID of their predecessor.
+    /// The IDs of the replacement tasks that have not been told to start, by the old task's ID.
     successor_ids: HashMap<String, Arc<str>>,
     /// The IDs of the start-first successors that have been told to start, by the ID of their
     /// predecessor. An entry lasts until that predecessor ends.
@@ -74,7 +75,7 @@ struct Successor {
     /// The task's whole usage and generic resources, including what its predecessor holds.
     usage: TaskUsage,
     generic: Vec<GenericResource>,
-    /// The stored [`TaskFacts::room_holder_id`].
+    /// The ID of the service whose update must free resources for this task, as stored on the task.
     room_holder_id: Option<String>,
 }
 
@@ -86,23 +87,24 @@ struct TrackedTask {
 
 #[derive(Debug)]
 enum Stage {
-    /// Waiting in the queue for a node.
+    /// The task waits in the scheduling queue for a node.
     Queued(GroupId, ArrivalNumber),
     /// Waiting for the scheduler to confirm that its preassigned node passes the filters.
     Unconfirmed,
-    /// Told to stop while still pending. Holds the service ID.
+    /// The task was told to stop while still pending. The value is its service's ID.
     Withdrawn(Arc<str>),
-    /// Holding resources on the node `index`.
+    /// The task uses resources on the node `index`.
     Placed {
         index: NodeIndex,
         usage: TaskUsage,
-        /// Placed by a decision whose event has not arrived yet.
+        /// Whether the scheduler has chosen the node, but has not yet seen that assignment
+        /// committed.
         tentative: bool,
         is_running: bool,
     },
 }
 
-/// The preassigned tasks that await confirmation.
+/// The tasks that were created with a node, and that the scheduler has yet to confirm fit there.
 #[derive(Debug, Default)]
 pub struct Unconfirmed {
     tasks: HashMap<Arc<str>, Preassigned>,
@@ -111,7 +113,7 @@ pub struct Unconfirmed {
     pub to_check: BTreeSet<Arc<str>>,
 }
 
-/// A task that awaits confirmation.
+/// A task that was created with a node, as for a global service, and is not yet known to fit there.
 #[derive(Debug)]
 pub(crate) struct Preassigned {
     pub node_id: String,
@@ -299,6 +301,7 @@ impl State {
         let usage = TaskUsage::of(intern(&self.spec_versions, &task.service_id), task);
         let generic = task.assigned_generic_resources.clone();
 
+        // A replacement may share the old task's resources only while it waits to start.
         if task.desired_state == READY
             && let Some(succession) = Succession::of(task).map(Succession::into_owned)
         {
@@ -429,8 +432,8 @@ impl State {
         usage.active.then_some((succession, index))
     }
 
-    /// Returns the task whose resources this task may share, and that task's node. Normally this is
-    /// [`State::predecessor_of`].
+    /// Returns the task whose resources this task may share, and that task's node. Normally that is
+    /// the task which it replaces.
     ///
     /// The roles are reversed if an old task crashes while its replacement is pulling the image.
     /// The restarted old task is then scheduled second. With stop-first the two still never run
@@ -513,7 +516,7 @@ impl State {
         }
     }
 
-    /// Takes a task that is about to be placed out of its group.
+    /// Takes a task that is about to be placed out of the scheduling queue.
     pub(super) fn dequeue(&mut self, task_id: &str) {
         if let Some(&Stage::Queued(group, arrival)) =
             self.tasks.get(task_id).map(|tracked| &tracked.stage)
@@ -647,6 +650,7 @@ impl State {
         self.unconfirmed.remove(task_id);
         self.insert(task_id, stage, preassigned);
 
+        // If the task is either side of a replacement, the two may now share resources.
         if let Some(successor) = self.successors.get_mut(task_id) {
             successor.generic.clone_from(&placement.generic);
             if placement.in_place_of.is_some() {

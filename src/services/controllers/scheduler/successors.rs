@@ -53,7 +53,7 @@ struct Waiting {
     service: Arc<str>,
     requirements: Arc<Requirements>,
     succession: Succession<'static>,
-    /// The predecessor's node.
+    /// The node of the task that is being replaced.
     from: NodeIndex,
     scope: Scope,
 }
@@ -69,9 +69,9 @@ impl Waiting {
 /// The nodes that a task may use. A local volume or a global service restricts it to one node.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Scope {
-    /// Any node. The listed nodes have a volume of the task, and win a tie.
+    /// The task may use any node. The listed nodes have one of its volumes, and win a tie.
     Any(Vec<NodeIndex>),
-    /// Only this node, or no node at all.
+    /// The task may use only this node or, with `None`, no node at all.
     Only(Option<NodeIndex>),
 }
 
@@ -87,7 +87,7 @@ struct Ranking {
     unfit: HashSet<NodeIndex>,
     /// The service's task counts, in which a moving replica counts only on its new node.
     load: Load,
-    /// A lower bound on the service's tasks on any node that is not `unfit`.
+    /// A lower bound on the number of the service's tasks on any node that no filter has rejected.
     fewest_tasks: i64,
 }
 
@@ -103,7 +103,7 @@ struct Cost {
     failures: Option<usize>,
     /// The task has preferred nodes, and this is not one of them.
     is_second_choice: bool,
-    /// See [`Load::score`].
+    /// The service's task count in each of the node's topology domains, and on the node itself.
     spread: (Vec<i64>, i64),
     lacks_volume: bool,
     load: u32,
@@ -136,6 +136,7 @@ impl State {
                 return true;
             };
 
+            // A task with a single-host volume waits briefly for its old node, rather than move.
             if task.succession.order == Order::Exclusive && self.has_place_soon(&task) {
                 held.insert(*arrival, task.id);
                 return false;
@@ -228,7 +229,8 @@ impl State {
 
         let mut fewest_tasks = i64::MAX;
         for rank in self.nodes.ranked_after(None) {
-            // A lower bound on the cost of this node and of all that follow.
+            // Stop once no remaining node can beat the best so far. Nodes come in order of load, so
+            // this is a lower bound on the cost of all that remain.
             let least = Cost {
                 is_untested_node: task.succession.is_retry(),
                 spread: (Vec::new(), ranking.fewest_tasks),

@@ -18,13 +18,13 @@ const EXAMINED_NODES_MAX: usize = 64;
 
 /// The nodes on which a task's local volumes currently allow it to run.
 pub(super) enum Target<'a> {
-    /// Any node. Those with these IDs win a tie.
+    /// The task may run on any node. Those with these IDs have one of its volumes, and win a tie.
     Any(&'a [String]),
-    /// Only the node that has the task's data.
+    /// The task may run only on the node that has its data.
     Home(&'a Home),
     /// Only the node with this ID, to which an operator has pinned the service with a constraint.
     Pin(&'a str),
-    /// No node, because of this volume. `reason` is the task's error.
+    /// The task can run on no node, because of this volume. `reason` is the task's error.
     None { volume: &'a str, reason: String },
 }
 

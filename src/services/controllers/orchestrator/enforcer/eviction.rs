@@ -15,7 +15,7 @@ use crate::storage::{By, ReadTx, StoreError};
 /// A selector of tasks to evict. It caches the parsed constraints of each service.
 #[derive(Debug, Default)]
 pub(crate) struct Evictor {
-    /// By service ID. `None` if the service does not exist.
+    /// The parsed placement constraints by service ID, with `None` if the service does not exist.
     services: HashMap<String, Option<ServiceConstraints>>,
 }
 

@@ -30,7 +30,8 @@ use eviction::{Evictor, NodeSearch, is_evictable};
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
 
-/// The enforcer's state between passes. A pass checks all nodes that changed since the last one.
+/// The state of the controller that evicts tasks which no longer fit their node. Each round checks
+/// the nodes that have changed since the last round.
 #[derive(Debug, Default)]
 pub(crate) struct Enforcer {
     changed_nodes: BTreeSet<String>,

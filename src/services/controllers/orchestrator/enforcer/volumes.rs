@@ -18,7 +18,7 @@ use crate::services::model::facts::StopReason;
 use crate::services::model::tasks::lifecycle;
 use crate::storage::{Action, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx};
 
-/// The enforcer's state between passes.
+/// The state of the controller that evicts the tasks of drained or removed cluster volumes.
 #[derive(Debug, Default)]
 pub(crate) struct VolumeEnforcer {
     /// The IDs of the volumes whose tasks the next pass checks.

@@ -202,7 +202,7 @@ fn needs_tasks(service: &Service) -> bool {
     GlobalMode::owns(service) && Workload::of(service).goal.has_tasks()
 }
 
-/// The changes that one service needs.
+/// The tasks to create, keep, stop and remove for one global service.
 #[derive(Default)]
 struct Plan {
     /// IDs of the eligible nodes whose slot needs a new task.
@@ -224,6 +224,7 @@ fn plan(
 ) -> Plan {
     let mut plan = Plan::default();
 
+    // The tasks of a job's earlier runs do not count, and are removed once they have expired.
     let (mut stale, current): (Vec<_>, _) = tasks
         .into_iter()
         .partition(|task| is_stale_iteration(task, service));
@@ -369,7 +370,8 @@ async fn fill_slots(
     batch.commit().await
 }
 
-/// Performs one transaction of [`fill_slots`]. Each slot is a (service ID, node ID).
+/// Creates a task for each (service ID, node ID) in one transaction, if the node is still eligible
+/// and has no live task of the service.
 fn create_chunk(
     tx: &mut Tx,
     factory: &TaskFactory,

@@ -43,7 +43,8 @@ pub(crate) type JobOrchestrator = Orchestrator<JobMode>;
 #[derive(Debug, Default)]
 pub(crate) struct JobMode {
     progress: HashMap<String, JobProgress>,
-    /// The spec version of each scheduled job for which [`stop_unwanted_tasks`] has run.
+    /// The spec version at which each scheduled job was last searched for outdated, unstarted
+    /// tasks.
     checked_specs: HashMap<String, u64>,
 }
 
@@ -258,7 +259,8 @@ fn scan(
     Ok((progress, stale_task_ids))
 }
 
-/// Recomputes the state of `slots` from their tasks.
+/// Rereads the tasks of these completion indexes of a job, and records whether each index is
+/// active, complete, failed or free.
 async fn refresh_slots(
     store: &Store,
     pass: &mut Pass<JobMode>,

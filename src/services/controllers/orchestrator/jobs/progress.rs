@@ -12,8 +12,8 @@ use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::workload::is_stale_iteration;
 
-/// The state of an occupied slot. If several variants apply to the slot's tasks, the one listed
-/// last takes precedence.
+/// The state of a job's completion index (slot) that needs no new task. If several variants apply
+/// to its tasks, the one listed last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SlotState {
     /// A task that has failed and must not be restarted.
@@ -32,14 +32,15 @@ pub(crate) struct TooManySlots {
     total: u64,
 }
 
-/// The slots of one iteration.
+/// The state of each completion index (slot) in one run of a replicated job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobProgress {
     iteration: u64,
     occupied: BTreeMap<u64, SlotState>,
-    /// Number of slots in the state [`SlotState::Active`].
+    /// The number of the job's completion indexes that have a task in progress.
     active_count: u64,
-    /// Every slot with a lower number is occupied.
+    /// The index at which the search for a free completion index starts. All lower ones are
+    /// occupied.
     occupied_below: u64,
     /// Slots with only failed or stopped tasks. The restart policy decides whether they are free.
     undecided: BTreeSet<u64>,
@@ -76,12 +77,13 @@ impl JobProgress {
         }
     }
 
-    /// Takes the slots whose state depends on the restart policy; see [`slot_state`].
+    /// Takes the job's completion indexes that have only failed or stopped tasks, so that the
+    /// caller can apply the restart policy to them.
     pub(crate) fn take_undecided(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.undecided)
     }
 
-    /// Sets the state of a slot. `None` frees it.
+    /// Sets the state of a job's completion index. `None` frees the index for a new task.
     pub(crate) fn set(&mut self, slot: u64, state: Option<SlotState>) {
         let before = match state {
             Some(state) => self.occupied.insert(slot, state),

@@ -26,7 +26,7 @@ use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::workload::{Workload, iteration, last_run};
 use crate::storage::{StoreError, Tx};
 
-/// The way in which a run ends.
+/// The way in which the run of a release command ends.
 enum Outcome {
     Succeeded,
     Failed(String),
@@ -52,13 +52,14 @@ pub(super) fn advance(tx: &mut Tx, service: &Service, now: Timestamp) -> Result<
         return Ok(false);
     };
 
-    // During a run, the timer polls the job itself. Between runs, poll through the owner: a node
-    // that was down can return with an old task, which must stop before the next run begins.
+    // During a run, the timer polls the release command's job. Between runs, poll the service that
+    // owns it: a node that was down can return with an old task, which must stop before the next
+    // run begins.
     let needs_polling = advance(tx, &job, now)?;
     Ok(needs_polling && !Workload::of(&job).goal.has_tasks())
 }
 
-/// Like [`advance`], for the job that runs the command.
+/// Starts, ends or deletes the job that runs a release command. Returns true if it must be polled.
 fn advance_job(tx: &mut Tx, job: &Service, now: Timestamp) -> Result<bool, StoreError> {
     // Garbage-collect a job without an owner. A Docker leader removes only the service.
     let Some(owner) = release::owner_of(&*tx, job.spec().annotations())? else {
@@ -141,6 +142,8 @@ fn follow_run(
         status::set_last_run(&mut job, now);
     }
 
+    // Decide whether the run is over. A command that is no longer needed is cancelled only if it is
+    // not running.
     let status = run_status(&*tx, &job)?;
     let outcome = if !is_running && release::has_succeeded(&*tx, &job)? {
         Some(Outcome::Succeeded)
@@ -234,6 +237,7 @@ fn end_run(
         }
     }
 
+    // The idle job keeps only what its logs need, so that it holds on to no secret or network.
     spec::retire(job.spec.get_or_insert_default());
     set_idle(job, now);
 

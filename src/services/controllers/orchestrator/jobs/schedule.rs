@@ -49,7 +49,7 @@ const AHEAD_SECS_MAX: i64 = 24 * 3600;
 /// The wake-up time of a job that is examined on the next tick.
 const NEXT_TICK: i64 = i64::MIN;
 
-/// Whether the schedules of jobs start runs.
+/// Whether cron schedules start job runs, or are ignored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Schedules {
     #[default]
@@ -195,6 +195,8 @@ fn examine(
         task::schedule(&stored).unwrap_or(NEVER)
     };
 
+    // Continue from the present if the last run is dated far in the future, or if the schedule has
+    // changed.
     let old_state = tx.record_or_default::<ScheduleState>(id)?;
     let mut state = old_state.clone();
     let mut service = Service::clone(&stored);
@@ -330,12 +332,13 @@ fn start_due_run(
                 },
             );
         }
-        // Several times have passed during the current run. Only the latest stays pending.
+        // Several scheduled times have passed during the current run. Only the latest gets a run
+        // later.
         Some(time) if time > first => {
             state.served = time - 1;
             state.missed = first;
         }
-        // All the times that have passed are too far overdue to run.
+        // All the scheduled times that have passed are too far overdue to run.
         None if first <= now => {
             state.served = now;
             state.missed = first;

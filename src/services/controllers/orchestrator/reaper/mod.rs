@@ -86,7 +86,7 @@ struct QueuedWork {
     task_queries: Vec<By>,
 }
 
-/// The input of one pass.
+/// The queued work and the retention settings for one round of task garbage collection.
 pub struct Pass {
     work: QueuedWork,
     history_limit: i64,
@@ -94,7 +94,8 @@ pub struct Pass {
     now: Now,
 }
 
-/// The results of one pass, for the fields of [`Reaper`] with the same names.
+/// The work that a round of task garbage collection leaves for later: replicas with several
+/// unfinished tasks, and failed tasks that are still retained.
 pub struct PassResult {
     overlapping_slots: BTreeSet<SlotKey>,
     retained: Vec<(Instant, String)>,
@@ -116,7 +117,7 @@ impl TaskLoader for Reaper {
         view.each::<Node>(By::All, |node| self.observe_node(node))?;
         self.queued.task_queries.clear(); // The scan covers the tasks on down nodes.
 
-        // Tasks without a service, such as network attachments.
+        // Also examine the tasks without a service, such as network attachments.
         view.each::<Task>(By::ServiceId(String::new()), |task| {
             self.queue_for_task(task)
         })?;
@@ -264,6 +265,7 @@ impl Reconciler for Reaper {
             }
         }
 
+        // Delete the old tasks that exceed the history limit.
         update_items(&mut batch, "delete a task", &over_limit, |tx, id| {
             if let Some(task) = tx.get::<Task>(id)?
                 && is_finished(&task)
@@ -552,7 +554,7 @@ fn protected_task_ids(
     if let Some(last) = tasks.iter().max_by_key(|task| task::creation_key(task)) {
         // While a new revision waits for its release command, a restart copies the newest task.
         let is_template = release::command(service.spec()).is_some();
-        // Without a terminated task that must not be restarted, the slot would be filled again.
+        // Keep a terminated task that must not be restarted, or its replica would get a new task.
         let occupies_slot =
             task::is_terminal(last) && !RestartHistory::default().should_restart(last, slot);
         if is_template

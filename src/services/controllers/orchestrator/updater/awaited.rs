@@ -19,15 +19,15 @@ use tokio::time::Instant;
 
 use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey};
 
-/// The awaited tasks of one update, by state and task ID.
+/// The new tasks for which one rolling update waits, by state and task ID.
 #[derive(Debug, Default)]
 pub(super) struct AwaitedTasks {
     counted: BTreeMap<String, SlotKey>,
     uncounted: HashMap<String, SlotKey>,
     exited: HashMap<String, SlotKey>,
     settling: HashMap<String, SettlingTask>,
-    /// The end of the settling time and the ID of each settling task, ascending. An entry outlives
-    /// a task that exits.
+    /// The time at which each newly running task counts as available, with its ID, earliest first.
+    /// A task that exits is not removed from this queue.
     settling_ends: VecDeque<(Instant, String)>,
 }
 
@@ -52,7 +52,8 @@ impl AwaitedTasks {
         self.exited.insert(task_id, slot);
     }
 
-    /// Starts the settling time of a running task, unless it has begun.
+    /// Starts the period for which a task must stay running to count as available, unless it has
+    /// begun.
     pub(super) fn begin_settling(&mut self, task_id: &str, slot: SlotKey, now: Instant) {
         self.counted.remove(task_id);
         let was_uncounted = self.uncounted.remove(task_id).is_some();
@@ -66,7 +67,8 @@ impl AwaitedTasks {
         }
     }
 
-    /// Removes the next task whose settling time has ended, and returns it with its ID.
+    /// Removes the next task that has run for long enough to count as available, and returns it
+    /// with its ID.
     pub(super) fn pop_settled(&mut self, now: Instant) -> Option<(String, SettlingTask)> {
         while self.next_settling_end()? <= now {
             let (_, task_id) = self.settling_ends.pop_front()?;
@@ -91,7 +93,8 @@ impl AwaitedTasks {
         true
     }
 
-    /// Frees a task's share of the parallelism. Returns its slot, or `None` if it had no share.
+    /// Stops counting a task towards the update's parallelism limit. Returns its replica, or `None`
+    /// if it was not counted.
     pub(super) fn remove_counted_or_settling(&mut self, task_id: &str) -> Option<SlotKey> {
         let settling = self.settling.remove(task_id).map(|task| task.slot);
         let counted = self.counted.remove(task_id);
@@ -132,7 +135,7 @@ impl AwaitedTasks {
         self.counted.len()
     }
 
-    /// Returns the share of the parallelism that the tasks take up, in slots.
+    /// Returns the number of new tasks that count towards the update's parallelism limit.
     pub(super) fn used_parallelism(&self) -> usize {
         self.counted.len() + self.settling.len()
     }

@@ -53,17 +53,18 @@ const STEPS_MAX: usize = 2_000;
 /// All updates in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Updates {
-    /// The runs by service ID.
+    /// The state machine of each rolling update, by service ID.
     runs: HashMap<String, Run>,
-    /// The time at which a run next has work, by service ID.
+    /// The time at which each rolling update next has work, by service ID.
     due_times: HashMap<String, Instant>,
-    /// The entries of `due_times`, sorted by time.
+    /// The next due time and the service ID of each rolling update, earliest first.
     by_time: BTreeSet<(Instant, String)>,
-    /// The task events that arrive during a pass, or `None` between passes. They are held back
-    /// because they may concern tasks that a run only learns of from the results of that pass.
+    /// The task events that arrive while the orchestrator is writing, or `None` at other times.
+    /// They are held back because they may concern new tasks, of which an update learns only from
+    /// the results of those writes.
     buffered_events: Option<Vec<(Arc<Task>, Action)>>,
-    /// Services whose update was in progress at the last reload and that have not been surveyed
-    /// since. Their runs resume that update, as after a leader change.
+    /// Services whose update was in progress at the last reload, and that have not been scanned for
+    /// outdated tasks since. That update is resumed, as after a leader change.
     to_resume: BTreeSet<String>,
 }
 
@@ -113,7 +114,8 @@ impl Updates {
         Ok(())
     }
 
-    /// Passes a task event to its service's run, ignoring updates of tasks that are still starting.
+    /// Passes a task event to its service's rolling update, ignoring changes to tasks still
+    /// starting.
     pub(crate) fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
         let is_starting = task::observed_state(task) < RUNNING && task.desired_state <= RUNNING;
         if action == Action::Update && is_starting {
@@ -144,8 +146,8 @@ impl Updates {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
-    /// [`Updates::reload`], even if there are none.
+    /// Takes the writes that rolling updates have due at `now`. Must be followed by
+    /// [`Updates::settle`] or [`Updates::reload`], even if there are none.
     pub(crate) fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
         let due_runs: Vec<_> = self
             .by_time
@@ -175,7 +177,7 @@ impl Updates {
         planned_steps
     }
 
-    /// Applies the results of a pass.
+    /// Tells each rolling update the results of its writes, and which outdated replicas were found.
     pub(crate) fn settle(&mut self, update_results: UpdateResults, now: Now) {
         let mut changed_services = BTreeSet::new();
         for (PlannedStep { service, step }, outcome) in update_results.outcomes {
@@ -203,7 +205,7 @@ impl Updates {
             self.reschedule(&service_id, now.instant);
         }
 
-        // The runs now know the tasks that the pass created, so they can handle those tasks'
+        // The updates now know the tasks that were just created, so deliver the buffered task
         // events.
         for (task, action) in self.buffered_events.take().unwrap_or_default() {
             self.forward_to_run(&task, action, now.instant);
@@ -220,9 +222,10 @@ impl Updates {
             && !run.is_finished()
             && run.targets_spec_of(&survey.service)
         {
-            // Have the run write its status anew in two cases. If the status is missing, an
-            // `UpdateService` call with the same spec has cleared it. If it says "in progress" but
-            // this run writes no status, nothing would ever end that state.
+            // Have the update write the service's status anew in two cases. If the status is
+            // missing, an `UpdateService` call with the same spec has cleared it. If it says "in
+            // progress" but this update would write no final status, nothing would ever end that
+            // state.
             let would_stay_in_progress =
                 policy::is_in_progress(&survey.service) && !run.writes_status;
             if Phase::of(&survey.service) == Phase::Pending || would_stay_in_progress {
@@ -248,7 +251,8 @@ impl Updates {
         }
     }
 
-    /// Reschedules a run, or removes it if it has finished.
+    /// Recomputes when a service's rolling update next has work, or drops the update if it has
+    /// finished.
     fn reschedule(&mut self, service_id: &str, now: Instant) {
         self.unschedule(service_id);
         if self.runs.get(service_id).is_some_and(Run::is_finished) {
@@ -293,12 +297,12 @@ pub(crate) struct UpdateResults {
 enum Outcome {
     StatusWritten,
     Slot(Progress),
-    /// The service has changed or gone since the run began.
+    /// The service has been changed or removed since this rolling update began.
     Superseded,
 }
 
-/// Executes the steps. A pass calls this before it restarts tasks and scales services, so that
-/// tasks created after a rollback use the restored spec.
+/// Executes the writes of rolling updates. The orchestrator calls this before it restarts tasks and
+/// scales services, so that tasks created after a rollback use the restored spec.
 pub(super) async fn execute(
     store: &Store,
     steps: Vec<PlannedStep>,

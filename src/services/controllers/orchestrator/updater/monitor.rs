@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::services::model::tasks::lifecycle::SlotKey;
 
-/// The monitored tasks and slot results of one update.
+/// The new tasks that an update watches for early failures, and the result for each replica.
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
     /// The monitored tasks by ID. Each has its slot and its deadline: the end of its monitor
@@ -41,7 +41,7 @@ impl Monitor {
         }
     }
 
-    /// Suspends a monitored task's period until the next [`Monitor::record_running`].
+    /// Cancels the timer of a task's monitor period, until the task is next recorded as running.
     pub(crate) fn suspend(&mut self, task_id: &str) {
         if let Some(slot) = self.remove(task_id) {
             self.add(task_id, slot);
@@ -94,7 +94,7 @@ impl Monitor {
         Some(slot)
     }
 
-    /// Records success for the tasks whose period has ended.
+    /// Counts a replica as successfully updated once its new task has outlasted the monitor period.
     pub(crate) fn record_successes(&mut self, now: Instant) {
         while let Some((end, task_id)) = self.by_deadline.first().cloned()
             && end <= now

@@ -46,7 +46,7 @@ const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// status, and version 20.10 reports a plain success unless it has seen the rollback in progress.
 const ROLLBACK_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// A step of a run, executed as one transaction.
+/// A step of a rolling update, executed as one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     Status(StatusChange),
@@ -54,7 +54,8 @@ pub(crate) enum Step {
     Slot(SlotKey),
     /// Updates a slot without counting it towards parallelism.
     Uncounted(SlotKey),
-    /// Finishes a slot whose new task has been running for the settling time.
+    /// Finishes the update of a replica whose new task has run for long enough to count as
+    /// available.
     Settled {
         slot: SlotKey,
         task_id: String,
@@ -64,7 +65,7 @@ pub(crate) enum Step {
 /// One update in progress.
 #[derive(Debug)]
 pub(crate) struct Run {
-    /// The service as it was when the run began.
+    /// The service as it was when the update began.
     pub service: Arc<Service>,
     policy: Policy,
     /// Number of slots to replace when the update began: the denominator of the failure ratio.
@@ -72,11 +73,12 @@ pub(crate) struct Run {
 
     /// The `UPDATING` status has not been written yet.
     begin_status_pending: bool,
-    /// Whether the run writes a final status. False for a cleanup run.
+    /// Whether a final update status is written. False if the service's update has already ended,
+    /// and only leftover tasks are being replaced.
     pub writes_status: bool,
 
     queues: SlotQueues,
-    /// Slot steps that are being executed.
+    /// The replica updates whose transactions are being executed.
     in_flight: Vec<Step>,
     awaited: AwaitedTasks,
 
@@ -87,7 +89,7 @@ pub(crate) struct Run {
     /// Whether a task with an old revision was created since the last scan for outdated slots, as
     /// when a stopped service is started. The update must not complete before the next scan.
     awaits_survey: bool,
-    /// The time before which the run does not complete.
+    /// The earliest time at which the update may be reported as complete.
     earliest_end: Instant,
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
@@ -96,10 +98,10 @@ pub(crate) struct Run {
     _running_gauge: GaugeGuard,
 }
 
-/// The slots that need a step. The queues are served in the order of these fields.
+/// The replicas that a rolling update has yet to act on. The queues are served in field order.
 #[derive(Debug)]
 struct SlotQueues {
-    /// Slots in progress that need another step.
+    /// Replicas whose update has begun, and that must be reconciled again.
     to_recheck: VecDeque<SlotKey>,
     /// Outdated slots that are exempt from the parallelism limit.
     uncounted: VecDeque<SlotKey>,
@@ -129,10 +131,10 @@ impl SlotQueues {
     }
 }
 
-/// The time for which a run has waited without progress, for its warnings and its deadline.
+/// The time for which an update has made no progress, for its warnings and its deadline.
 #[derive(Debug)]
 struct StallTimer {
-    /// Whether the run was waiting for a task after the last change.
+    /// Whether the update was waiting for a new task after its last state change.
     was_waiting: bool,
     /// The time of the last progress or the start of the wait, whichever is later.
     progressed_at: Instant,
@@ -170,11 +172,11 @@ impl StallTimer {
 }
 
 impl Run {
-    /// Starts a run, or returns `None` if there is nothing to do.
+    /// Starts a rolling update, or returns `None` if there is nothing to do.
     ///
     /// `is_resumed` means that the update began earlier, such as under another leader. The number
-    /// of slots that were outdated then is unknown, so the run assumes that all were. A
-    /// resumed run also counts the failures that the survey found.
+    /// of replicas that were outdated then is unknown, so all are assumed to have been. A resumed
+    /// update also counts the failures that the stored tasks show.
     pub(crate) fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
         if policy::blocks_replacement(&survey.service) || (survey.is_up_to_date() && !in_progress) {
@@ -238,6 +240,7 @@ impl Run {
             }
         }
 
+        // Tasks that already have the new spec must also outlast the monitor period.
         run.monitor_existing(&survey.up_to_date, now);
         for task in &survey.up_to_date {
             let is_running = task::observed_state(task) == RUNNING;
@@ -290,7 +293,7 @@ impl Run {
         self.awaited.begin_settling(task_id, slot, now);
     }
 
-    /// Returns the step for the next task whose settling time has ended.
+    /// Returns the step that finishes the next replica whose new task now counts as available.
     fn take_settled(&mut self, now: Instant) -> Option<Step> {
         let (task_id, task) = self.awaited.pop_settled(now)?;
         if task.was_uncounted {
@@ -350,13 +353,13 @@ impl Run {
         self.finished
     }
 
-    /// Ends the run without a status, because the service was changed or removed.
+    /// Ends the update without writing a status, because the service was changed or removed.
     pub(crate) fn supersede(&mut self) {
         self.finished = true;
     }
 
-    /// Returns when [`Run::take_steps`] next has work, or `None` if steps are in flight or nothing
-    /// is scheduled.
+    /// Returns when the update next has work, or `None` if its writes are in flight or nothing is
+    /// scheduled.
     pub(crate) fn next_due(&self, now: Instant) -> Option<Instant> {
         if !self.in_flight.is_empty() {
             return None;
@@ -371,6 +374,7 @@ impl Run {
             return Some(now);
         }
 
+        // Nothing can be done now, so wake up for the earliest timer.
         let delay_expiry = self.delay_ends.front().copied();
         let stall_warning = if self.may_stall() {
             Some(self.stall.next_warning())
@@ -427,7 +431,8 @@ impl Run {
         steps
     }
 
-    /// Handles the completion of a status step.
+    /// Notes that the service's update status was written. Any but the initial status ends the
+    /// update.
     pub(crate) fn status_written(&mut self, change: &StatusChange) {
         if *change == StatusChange::Begin {
             self.begin_status_pending = false;
@@ -436,7 +441,8 @@ impl Run {
         }
     }
 
-    /// Handles the completion of a slot step. `progress` is `None` if its write failed.
+    /// Handles the result of a transaction that updates one replica. `progress` is `None` if it
+    /// failed.
     pub(crate) fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
         let (slot, counts_towards_parallelism) = match step {
             Step::Slot(slot) => (slot, true),
@@ -540,8 +546,8 @@ impl Run {
                 .record_running(task_id, self.policy.monitor, now);
         }
 
-        // The rest advances the slot, which needs an undecided update and a task that has started
-        // or ended.
+        // The code below advances the replica's update. That applies only if the update has no
+        // final status yet, and the task has started or ended.
         if self.outcome.is_some() || !(exited || is_running || is_stopped) {
             return;
         }
@@ -563,7 +569,7 @@ impl Run {
             if decides_slot {
                 self.finish_slot(now);
             } else {
-                // The next step finds the task that replaced this one.
+                // Reconcile the replica again, to find the task that has replaced this one.
                 self.queues.to_recheck.push_back(slot);
             }
         } else if let Some(slot) = self.awaited.remove_uncounted(task_id) {
@@ -619,8 +625,9 @@ impl Run {
             self.stall.record_progress(now);
         }
 
-        // On a node that is not ready, a running task repeats its settling time until the node
-        // reconnects. Those repetitions are not progress, so they must not reset the timer.
+        // On a node that is not ready, the wait for a new task to count as available starts over
+        // until the node reconnects. Those repetitions are not progress, so they must not reset the
+        // stall timer.
         let is_confirming = self
             .in_flight
             .iter()
@@ -702,6 +709,7 @@ impl Run {
             self.give_up_waiting(now);
         }
 
+        // The update ends once every replica is done and the last monitor period is over.
         if self.outcome.is_some() || !self.all_slots_done() {
             return;
         }

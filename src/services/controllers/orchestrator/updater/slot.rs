@@ -9,7 +9,7 @@ use crate::services::model::slot::{self, Input, Request, Slot};
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
 use crate::storage::{StoreError, Tx};
 
-/// The state of a slot after a step.
+/// The progress of one replica's update after a transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     Done,
@@ -25,8 +25,8 @@ pub(crate) enum Progress {
     },
 }
 
-/// Performs the next step of updating a slot. `settled_id` names the task, if any, that has been
-/// seen running for the settling time.
+/// Performs the next step of updating a replica. `settled_id` names the new task, if any, that has
+/// been seen running for long enough to count as available.
 pub(super) fn advance(
     tx: &mut Tx,
     service: &Arc<Service>,

@@ -46,7 +46,7 @@ pub(crate) struct Survey {
     /// Tasks that match the spec and have not been told to stop.
     pub up_to_date: Vec<Arc<Task>>,
     pub slot_count: usize,
-    /// The time of the survey.
+    /// The time at which the service's tasks were scanned.
     now: Timestamp,
 }
 
@@ -56,7 +56,7 @@ enum Priority {
     /// The slot already has a second task. It comes first so that it counts towards the update's
     /// parallelism before further slots are begun.
     Started,
-    /// No task is running, so no capacity is lost.
+    /// The replica has no running task, so updating it early loses no capacity.
     Idle,
     Running,
     /// The slot is updated at once, regardless of the parallelism limit; see [`Survey::uncounted`].
@@ -102,6 +102,8 @@ pub(crate) fn survey(
             }
         }
 
+        // A replica with one up-to-date task needs no update, unless that task failed for good
+        // before this update began.
         if let [only] = tasks.as_slice()
             && !slot::is_outdated(view, &service, only)?
             && !is_retried(&service, only, now)
