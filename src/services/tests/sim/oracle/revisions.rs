@@ -27,17 +27,17 @@ use crate::storage::{Action, AnyObject, EventBatch};
 const CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
 /// A service ID and an image.
-type Revision = (String, String);
+type RevisionKey = (String, String);
 
 #[derive(Default)]
 pub(crate) struct Revisions {
     /// The revisions for which a task has been created.
-    tried: BTreeSet<Revision>,
+    tried: BTreeSet<RevisionKey>,
     /// The revisions that the managers may take for good: the first of a service, and those that
     /// were never tried, completed with nothing left to run, were chosen by a manual rollback, or
     /// had served when the next revision came.
     /// A bad image gets here in no other way, since none of its containers keeps running.
-    accepted: BTreeSet<Revision>,
+    accepted: BTreeSet<RevisionKey>,
     /// The time of the last change to a service or its tasks, by service ID.
     changed_at: BTreeMap<String, Instant>,
     /// The start of each job's last run, by service ID.
@@ -291,7 +291,7 @@ pub(super) fn settings(spec: &ServiceSpec) -> ServiceSpec {
     spec
 }
 
-fn revision(service: &Service) -> Revision {
+fn revision(service: &Service) -> RevisionKey {
     let image = &service.spec().task().container().image;
     (service.id.clone(), image.clone())
 }
