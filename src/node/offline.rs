@@ -226,26 +226,7 @@ pub fn salvage_backup(
         .chain(report.faults.iter().map(|fault| name_backup(fault)))
         .collect();
 
-    // The database also holds the root CA, so damaged certificates can be made again.
-    let is_damaged = |file: &str| damaged.iter().any(|name| name == file);
-    if is_damaged("certificates/swarm-root-ca.crt") {
-        restore_root_certificate(staging.path(), keys)?;
-    }
-
-    // Signing may need a passphrase or an external CA. The data is worth keeping even then, since a
-    // certificate can be added later. A damaged key must be replaced now.
-    if (is_damaged(KEY_FILE) || is_damaged("certificates/swarm-node.crt"))
-        && let Err(error) =
-            renew_certificate(staging.path(), None, keys, ca_passphrases, &Clock::system())
-    {
-        if is_damaged(KEY_FILE) {
-            return Err(error.context("cannot replace the damaged node key"));
-        }
-        report.doubts.push(format!(
-            "cannot replace the node's certificate ({error:#}); before you start swarmd, run \
-             `swarm-db renew-certs` on the new state directory, or copy the certificate there"
-        ));
-    }
+    repair_certificates(staging.path(), &damaged, keys, ca_passphrases, &mut report)?;
 
     // Verify the result. It stays in the staging directory until the caller commits it.
     let dir = StateDir::open(staging.path())?;
@@ -262,6 +243,37 @@ pub fn salvage_backup(
         managers,
         manifest: backup.description.map(|(_, manifest)| manifest),
     })
+}
+
+/// Replaces the certificates and the node key in the state directory `path`, if they are among the
+/// `damaged` files.
+fn repair_certificates(
+    path: &Path,
+    damaged: &[String],
+    keys: &[UnlockKey],
+    ca_passphrases: &CaPassphrases,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    // The database also holds the root CA, so damaged certificates can be made again.
+    let is_damaged = |file: &str| damaged.iter().any(|name| name == file);
+    if is_damaged("certificates/swarm-root-ca.crt") {
+        restore_root_certificate(path, keys)?;
+    }
+
+    // Signing may need a passphrase or an external CA. The data is worth keeping even then, since a
+    // certificate can be added later. A damaged key must be replaced now.
+    if (is_damaged(KEY_FILE) || is_damaged("certificates/swarm-node.crt"))
+        && let Err(error) = renew_certificate(path, None, keys, ca_passphrases, &Clock::system())
+    {
+        if is_damaged(KEY_FILE) {
+            return Err(error.context("cannot replace the damaged node key"));
+        }
+        report.doubts.push(format!(
+            "cannot replace the node's certificate ({error:#}); before you start swarmd, run \
+             `swarm-db renew-certs` on the new state directory, or copy the certificate there"
+        ));
+    }
+    Ok(())
 }
 
 /// Writes the root certificates of the stored cluster object to the state directory at `path`.

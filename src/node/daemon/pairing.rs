@@ -304,20 +304,9 @@ impl Pairing {
             listen.set_port(advertise.port());
         }
         let local_addr = addresses::loopback_or_bound(listen);
-
-        // The Engine joins paused, so that it gets no task for workers before the pair is recorded.
-        let mut swarm = self.swarm_info().await?;
-        let token = self
-            .prepare_join(&manager, &swarm, local_addr, advertise.ip())
+        let swarm = self
+            .join_or_unlock(&manager, config, listen, local_addr, advertise)
             .await?;
-        if let Some(token) = token {
-            // After a join through loopback, the Engine would bind its overlays to 127.0.0.1.
-            let addr = addresses::on_interface(listen, advertise.ip())?.to_string();
-            let ip = advertise.ip().to_string();
-            swarm = self.join(config, &addr, &ip, &token, "pause").await?;
-        } else if swarm.local_node_state == "locked" && config.allow_engine_managers {
-            swarm = self.unlock(manager.clone()).await?;
-        }
 
         // Record what the Engine reports. It can be paired only once it has a node ID.
         let mut settings = Settings::load(&self.state_dir)?;
@@ -334,38 +323,18 @@ impl Pairing {
             swarm.local_node_state
         );
 
-        // Collect what the leader stores about the pair. The join address is optional, so failing
-        // to read it is no error.
-        let join_addr = self.join_addr(&swarm).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot read the join address of the Docker Engine");
-            Some(JOIN_ADDR_UNKNOWN.to_owned())
-        });
-        if settings.initial_availability.is_none() {
-            let swarmd = tokio::time::timeout(RPC_TIMEOUT, get_node(&manager, node_id)).await??;
-            settings.initial_availability = Some(swarmd.spec().availability);
-            settings.save(&self.state_dir)?;
-        }
-
-        // If the state directory has moved to another host, the former Engine may still be running.
-        let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
-        let (former_engine_id, volume_names) = match &settings.engine_id {
-            Some(id) if is_same_daemon && *id != swarm.node_id => {
-                (id.clone(), self.named_volumes().await?)
-            }
-            _ => Default::default(),
-        };
-
         // Ask the leader to record the pair.
-        let mut request = tonic::Request::new(PairEngineRequest {
-            engine_id: swarm.node_id.clone(),
-            activate: settings.engine_joining,
-            join_addr: join_addr.unwrap_or_default(),
-            initial_availability: settings.initial_availability.unwrap_or_default(),
-            local_addr: local_addr.to_string(),
-            advertised_ip: advertise.ip().to_string(),
-            former_engine_id,
-            volume_names,
-        });
+        let request = self
+            .pair_request(
+                &manager,
+                node_id,
+                &swarm,
+                &mut settings,
+                local_addr,
+                advertise,
+            )
+            .await?;
+        let mut request = tonic::Request::new(request);
         request.set_timeout(RPC_TIMEOUT);
 
         self.migrating
@@ -384,33 +353,8 @@ impl Pairing {
         // merely unconfirmed.
         match paired {
             Ok(()) => {
-                let swarm_dir = swarm.data_root.join("swarm");
-                if let Err(error) = mirror::set_swarm_dir(&self.state_dir, &swarm_dir) {
-                    tracing::warn!(%error, "cannot record Docker's swarm directory");
-                }
-                self.check_knows_a_manager(&swarm, local_addr).await?;
-
-                // Check the volumes of a new host before saving the Engine's ID, which erases the
-                // evidence that the host is new. Hosts cloned from one disk image share a daemon
-                // ID, so an Engine that has just joined also counts as new.
-                if !is_same_daemon || settings.engine_joining {
-                    let checker = VolumeChecker {
-                        engine: self.engine.clone(),
-                        manager,
-                        node_id: swarm.node_id.clone(),
-                        data_root: swarm.data_root.clone(),
-                        is_new_host: true,
-                    };
-                    checker
-                        .check_due()
-                        .await
-                        .context("cannot check its volumes")?;
-                    let is_restored = settings.engine_id.as_ref() == Some(&swarm.node_id);
-                    if is_restored && let Err(error) = checker.register_others().await {
-                        tracing::warn!(%error, "cannot list the copied volumes");
-                    }
-                }
-                self.save_engine_id(swarm)
+                self.finish_pairing(manager, swarm, &settings, local_addr)
+                    .await
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
             Err(status)
@@ -420,6 +364,115 @@ impl Pairing {
             }
             Err(status) => bail!("{}", status.message()),
         }
+    }
+
+    /// Joins the Engine to the cluster or unlocks it, if it needs either, and returns its state.
+    async fn join_or_unlock(
+        &self,
+        manager: &Channel,
+        config: &NodeConfig,
+        listen: SocketAddr,
+        local_addr: SocketAddr,
+        advertise: SocketAddr,
+    ) -> anyhow::Result<SwarmInfo> {
+        let mut swarm = self.swarm_info().await?;
+        let token = self
+            .prepare_join(manager, &swarm, local_addr, advertise.ip())
+            .await?;
+
+        // The Engine joins paused, so that it gets no task for workers before the pair is recorded.
+        if let Some(token) = token {
+            // After a join through loopback, the Engine would bind its overlays to 127.0.0.1.
+            let addr = addresses::on_interface(listen, advertise.ip())?.to_string();
+            let ip = advertise.ip().to_string();
+            swarm = self.join(config, &addr, &ip, &token, "pause").await?;
+        } else if swarm.local_node_state == "locked" && config.allow_engine_managers {
+            swarm = self.unlock(manager.clone()).await?;
+        }
+        Ok(swarm)
+    }
+
+    /// Collects what the leader stores about the pair. The first call also saves the availability
+    /// of the `swarmd` node in `settings`.
+    async fn pair_request(
+        &self,
+        manager: &Channel,
+        node_id: &str,
+        swarm: &SwarmInfo,
+        settings: &mut Settings,
+        local_addr: SocketAddr,
+        advertise: SocketAddr,
+    ) -> anyhow::Result<PairEngineRequest> {
+        // The join address is optional, so failing to read it is no error.
+        let join_addr = self.join_addr(swarm).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot read the join address of the Docker Engine");
+            Some(JOIN_ADDR_UNKNOWN.to_owned())
+        });
+
+        if settings.initial_availability.is_none() {
+            let swarmd = tokio::time::timeout(RPC_TIMEOUT, get_node(manager, node_id)).await??;
+            settings.initial_availability = Some(swarmd.spec().availability);
+            settings.save(&self.state_dir)?;
+        }
+
+        // If the state directory has moved to another host, the former Engine may still be running.
+        let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
+        let (former_engine_id, volume_names) = match &settings.engine_id {
+            Some(id) if is_same_daemon && *id != swarm.node_id => {
+                (id.clone(), self.named_volumes().await?)
+            }
+            _ => Default::default(),
+        };
+
+        Ok(PairEngineRequest {
+            engine_id: swarm.node_id.clone(),
+            activate: settings.engine_joining,
+            join_addr: join_addr.unwrap_or_default(),
+            initial_availability: settings.initial_availability.unwrap_or_default(),
+            local_addr: local_addr.to_string(),
+            advertised_ip: advertise.ip().to_string(),
+            former_engine_id,
+            volume_names,
+        })
+    }
+
+    /// Does the local part of a pairing that the leader has accepted. Returns the Engine's node ID.
+    async fn finish_pairing(
+        &self,
+        manager: Channel,
+        swarm: SwarmInfo,
+        settings: &Settings,
+        local_addr: SocketAddr,
+    ) -> anyhow::Result<String> {
+        let swarm_dir = swarm.data_root.join("swarm");
+        if let Err(error) = mirror::set_swarm_dir(&self.state_dir, &swarm_dir) {
+            tracing::warn!(%error, "cannot record Docker's swarm directory");
+        }
+        self.check_knows_a_manager(&swarm, local_addr).await?;
+
+        // Check the volumes of a new host before saving the Engine's ID, which erases the
+        // evidence that the host is new. Hosts cloned from one disk image share a daemon
+        // ID, so an Engine that has just joined also counts as new.
+        let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
+        if !is_same_daemon || settings.engine_joining {
+            let checker = VolumeChecker {
+                engine: self.engine.clone(),
+                manager,
+                node_id: swarm.node_id.clone(),
+                data_root: swarm.data_root.clone(),
+                is_new_host: true,
+            };
+            checker
+                .check_due()
+                .await
+                .context("cannot check its volumes")?;
+            let is_restored = settings.engine_id.as_ref() == Some(&swarm.node_id);
+            if is_restored && let Err(error) = checker.register_others().await {
+                tracing::warn!(%error, "cannot list the copied volumes");
+            }
+        }
+
+        self.save_engine_id(swarm)
     }
 
     /// Returns a token if the Engine has to join. After a restore, that token stands for the node ID
