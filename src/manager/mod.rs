@@ -113,31 +113,9 @@ impl Manager {
             "stall detector",
             async move { handle.detect_stalls().await },
         );
+        Self::spawn_slow_tasks(&mut slow_tasks, monitoring, &services, &store);
 
-        slow_tasks.spawn("monitoring", |stop| {
-            monitoring.serve(services.collector.clone(), stop)
-        });
-        slow_tasks.spawn_abortable("notifications", services.collector.clone().notify());
-        slow_tasks.spawn("space reclamation", |stop| {
-            reclaim::run(store.clone(), stop)
-        });
-        slow_tasks.spawn("database verification", |stop| {
-            verify::verify_after_start(store.clone(), stop)
-        });
-
-        // Besides the caller's role, authorization checks that it is no replaced host, and that a
-        // paired Engine calls by the permitted path.
-        let nodes = store.clone();
-        let own_id = config.security.current().node_id().to_owned();
-        let old_hosts = services.old_hosts.clone();
-        let authorizer = Arc::new(
-            Authorizer::new(config.security.clone(), removed_node_predicate(&store))
-                .with_path_check(move |method, caller, connection| {
-                    nodes.view(|view| old_hosts.check_key(view, caller, connection))?;
-                    engine_key::check_path(&nodes, &own_id, method, caller, connection)
-                })
-                .with_epoch(directory.epoch().id),
-        );
+        let authorizer = Arc::new(Self::new_authorizer(&config, &services, &store, &directory));
 
         // Requests for the leader go through the proxy.
         let host = services.collector.host.clone();
@@ -217,6 +195,45 @@ impl Manager {
             slow_tasks,
             failure_rx: failure_rx.into(),
         })
+    }
+
+    /// Starts monitoring, notifications and the maintenance of the database.
+    fn spawn_slow_tasks(
+        slow_tasks: &mut TaskSet,
+        monitoring: Listeners,
+        services: &Services,
+        store: &Store,
+    ) {
+        slow_tasks.spawn("monitoring", |stop| {
+            monitoring.serve(services.collector.clone(), stop)
+        });
+        slow_tasks.spawn_abortable("notifications", services.collector.clone().notify());
+        slow_tasks.spawn("space reclamation", |stop| {
+            reclaim::run(store.clone(), stop)
+        });
+        slow_tasks.spawn("database verification", |stop| {
+            verify::verify_after_start(store.clone(), stop)
+        });
+    }
+
+    /// Creates the authorizer of all listeners. Besides the caller's role, it checks that the
+    /// caller is no replaced host, and that a paired Engine calls by the permitted path.
+    fn new_authorizer(
+        config: &ManagerConfig,
+        services: &Services,
+        store: &Store,
+        directory: &PeerDirectory,
+    ) -> Authorizer {
+        let nodes = store.clone();
+        let own_id = config.security.current().node_id().to_owned();
+        let old_hosts = services.old_hosts.clone();
+
+        Authorizer::new(config.security.clone(), removed_node_predicate(store))
+            .with_path_check(move |method, caller, connection| {
+                nodes.view(|view| old_hosts.check_key(view, caller, connection))?;
+                engine_key::check_path(&nodes, &own_id, method, caller, connection)
+            })
+            .with_epoch(directory.epoch().id)
     }
 
     pub fn store(&self) -> &Store {

@@ -184,17 +184,7 @@ async fn choose_and_start(
     let (mode, mut peers) =
         match choose_mode(config, request, condition, &members, pending_join).await {
             Ok(choice) => choice,
-            Err(refusal) => {
-                // Prefer the error from opening the data, which names the corrupt file.
-                let error: ManagerError = match (data, &refusal) {
-                    (Err(corruption), StartError::Corrupt { .. }) => corruption,
-                    _ => refusal.clone().into(),
-                };
-                return Err(match refusal.remedy() {
-                    Some(remedy) => error.advise(remedy, dir.path()),
-                    None => error,
-                });
-            }
+            Err(refusal) => return Err(explain_refusal(config, &refusal, data)),
         };
     tracing::info!(?mode, "starting raft member");
     let is_forced = matches!(mode, StartMode::Force { .. });
@@ -227,16 +217,8 @@ async fn choose_and_start(
         peers.clear();
     }
 
-    // The marker keeps a flag that was left in the unit from acting at every restart. If we crash
-    // before writing it, the next start repeats `--force-new-cluster`. That is safe: the new
-    // cluster has accepted no writes.
     if request == Some(RecoveryRequest::Flag) {
-        Marker::ForceFlagUsed.set(dir, "")?;
-        if !is_forced {
-            tracing::warn!(
-                "--force-new-cluster not used: the cluster has a leader; remove the flag"
-            );
-        }
+        mark_force_flag_used(config, is_forced)?;
     }
     if mode != StartMode::Bootstrap {
         log_ignored_bootstrap_flags(config);
@@ -258,14 +240,9 @@ async fn choose_and_start(
         await_leadership(&started.member).await?;
     }
 
-    // Commit the pause before anything is served, and only then clear its marker.
+    // Commit the pause before anything is served.
     if let Some(text) = Marker::PausePending.read(dir)? {
-        let node_id = config.security.current().node_id().to_owned();
-        pause(&started.member, &started.store, &node_id).await?;
-        if let Ok(backup_unix_s) = text.parse() {
-            hold_pause(&started.store, backup_unix_s).await?;
-        }
-        Marker::PausePending.clear(dir)?;
+        commit_pending_pause(config, &started.member, &started.store, &text).await?;
 
         // If this was the only manager, the nodes have no lost managers to dial first. They need no
         // extra time, so a node that stays silent is down.
@@ -277,6 +254,54 @@ async fn choose_and_start(
         }
     }
     Ok(started)
+}
+
+/// Turns a refusal to start into the error for the operator, with its remedy if there is one.
+fn explain_refusal(
+    config: &ManagerConfig,
+    refusal: &StartError,
+    data: Result<OpenData, ManagerError>,
+) -> ManagerError {
+    // Prefer the error from opening the data, which names the corrupt file.
+    let error: ManagerError = match (data, refusal) {
+        (Err(corruption), StartError::Corrupt { .. }) => corruption,
+        _ => refusal.clone().into(),
+    };
+
+    match refusal.remedy() {
+        Some(remedy) => error.advise(remedy, config.state_dir.path()),
+        None => error,
+    }
+}
+
+/// Keeps a `--force-new-cluster` that was left in the unit from acting at every restart.
+///
+/// If we crash before writing the marker, the next start repeats the recovery. That is safe: the
+/// new cluster has accepted no writes.
+fn mark_force_flag_used(config: &ManagerConfig, is_forced: bool) -> Result<(), ManagerError> {
+    Marker::ForceFlagUsed.set(&config.state_dir, "")?;
+    if !is_forced {
+        tracing::warn!("--force-new-cluster not used: the cluster has a leader; remove the flag");
+    }
+    Ok(())
+}
+
+/// Pauses the cluster after a restore. The marker is cleared last, so that the next start repeats
+/// the pause if we crash here.
+async fn commit_pending_pause(
+    config: &ManagerConfig,
+    member: &Handle,
+    store: &Store,
+    marker_text: &str,
+) -> Result<(), ManagerError> {
+    let node_id = config.security.current().node_id().to_owned();
+    pause(member, store, &node_id).await?;
+    if let Ok(backup_unix_s) = marker_text.parse() {
+        hold_pause(store, backup_unix_s).await?;
+    }
+
+    Marker::PausePending.clear(&config.state_dir)?;
+    Ok(())
 }
 
 /// Returns whether the raft data may be older than the nodes, so that the cluster must be paused.

@@ -278,37 +278,13 @@ pub(crate) async fn update_address(
             })
             .collect();
 
-        // A leader changes the configuration itself, and any other member asks its peers. Even
-        // after a success, pause and let the next round confirm the change.
+        // Even after a success, pause and let the next round confirm the change.
         let attempt = async {
-            if let Some(own) = own
-                && (is_leader || !others.is_empty())
-            {
-                tracing::info!(from = own.addr, to = addr, "updating advertised address");
-                let result = if is_leader {
-                    let moved = RaftMember {
-                        addr: addr.clone(),
-                        ..own.clone()
-                    };
-                    member
-                        .update_member(moved)
-                        .await
-                        .map_err(JoinGroupError::Change)
-                } else {
-                    try_each(&others, 1, |address| client.request(address))
-                        .await
-                        .map(drop)
-                };
-
-                match result {
-                    Err(error) if error.is_permanent() => return Err(error),
-                    Err(error) => tracing::warn!(%error, "address update failed"),
-                    Ok(()) => {}
-                }
+            if let Some(own) = own {
+                try_address_update(&member, &client, own, &others, is_leader).await?;
             }
-
             tokio::time::sleep(RETRY_DELAY).await;
-            Ok(())
+            Ok::<(), JoinGroupError>(())
         };
 
         // Start over when leadership changes. If this member has become the leader, the peers would
@@ -318,6 +294,45 @@ pub(crate) async fn update_address(
             result = attempt => result?,
         }
     }
+}
+
+/// Makes one attempt to replace the address in `own`, this member's entry in the configuration.
+/// A transient failure is only logged, since the caller tries again.
+async fn try_address_update(
+    member: &Handle,
+    client: &JoinClient<'_>,
+    own: &RaftMember,
+    others: &[String],
+    is_leader: bool,
+) -> Result<(), JoinGroupError> {
+    if !is_leader && others.is_empty() {
+        return Ok(());
+    }
+    let addr = client.advertise.to_string();
+    tracing::info!(from = own.addr, to = addr, "updating advertised address");
+
+    // A leader changes the configuration itself, and any other member asks its peers.
+    let result = if is_leader {
+        let moved = RaftMember {
+            addr,
+            ..own.clone()
+        };
+        member
+            .update_member(moved)
+            .await
+            .map_err(JoinGroupError::Change)
+    } else {
+        try_each(others, 1, |address| client.request(address))
+            .await
+            .map(drop)
+    };
+
+    match result {
+        Err(error) if error.is_permanent() => return Err(error),
+        Err(error) => tracing::warn!(%error, "address update failed"),
+        Ok(()) => {}
+    }
+    Ok(())
 }
 
 /// Calls `request` with each of `managers` until it succeeds, for up to `rounds` rounds.
