@@ -374,30 +374,40 @@ fn force(
         return Ok(StartMode::Wait);
     }
 
-    // Refuse if the cluster is alive or can still return, or if a peer would keep more writes.
-    let other_side = || peers.iter().find(|peer| peer.has_leader(log));
-    let obstacle = if let Some(peer) = own_epoch.clone().find(|peer| peer.has_leader(log)) {
+    // Refuse if the cluster is alive, in this epoch or in another.
+    if let Some(peer) = own_epoch.clone().find(|peer| peer.has_leader(log)) {
         if log.restored {
-            StartError::LeftBehind(peer.addr.clone())
-        } else {
-            match request {
-                RecoveryRequest::Flag => return resume(log, peers),
-                RecoveryRequest::Command => StartError::ClusterAlive(peer.addr.clone()),
-            }
+            return refuse_or_detach(log, StartError::LeftBehind(peer.addr.clone()));
         }
-    } else if let Some(peer) = find_successor(log.epoch, peers).or_else(other_side) {
-        StartError::LeftBehind(peer.addr.clone())
-    } else if has_majority && is_early(ELECTION_TIMEOUTS) {
-        return Ok(StartMode::Wait);
-    } else if let Some(peer) = own_epoch.find(|peer| peer.has_later_log(log)) {
-        return Err(StartError::Outdated(peer.addr.clone()));
-    } else if let Some(error) = find_opaque_obstacle(log, running_members, facts.responses) {
-        error
-    } else {
-        return Ok(StartMode::Force { detached: false });
-    };
+        return match request {
+            RecoveryRequest::Flag => resume(log, peers),
+            RecoveryRequest::Command => Err(StartError::ClusterAlive(peer.addr.clone())),
+        };
+    }
+    let other_side = || peers.iter().find(|peer| peer.has_leader(log));
+    if let Some(peer) = find_successor(log.epoch, peers).or_else(other_side) {
+        return refuse_or_detach(log, StartError::LeftBehind(peer.addr.clone()));
+    }
 
-    // A backup at a new address may run beside its live cluster, as in a restore drill.
+    // A running majority may still elect a leader.
+    if has_majority && is_early(ELECTION_TIMEOUTS) {
+        return Ok(StartMode::Wait);
+    }
+
+    // Refuse if a recovery on a peer would keep more writes.
+    if let Some(peer) = own_epoch.find(|peer| peer.has_later_log(log)) {
+        return Err(StartError::Outdated(peer.addr.clone()));
+    }
+
+    match find_opaque_obstacle(log, running_members, facts.responses) {
+        Some(obstacle) => refuse_or_detach(log, obstacle),
+        None => Ok(StartMode::Force { detached: false }),
+    }
+}
+
+/// Refuses a forced recovery because of `obstacle`. The exception is a backup at a new address,
+/// which may run beside its live cluster, as in a restore drill.
+fn refuse_or_detach(log: &LocalLog, obstacle: StartError) -> Result<StartMode, StartError> {
     if log.restored && log.new_address {
         return Ok(StartMode::Force { detached: true });
     }
