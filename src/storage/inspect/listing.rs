@@ -51,8 +51,8 @@ fn detail(object: &AnyObject) -> String {
         AnyObject::Resource(resource) => resource.kind.clone(),
         AnyObject::Network(network) => network.driver_state().name.clone(),
         AnyObject::Volume(volume) => {
-            let (driver, availability) =
-                (&volume.spec().driver().name, volume.spec().availability());
+            let driver = &volume.spec().driver().name;
+            let availability = volume.spec().availability();
             format!(
                 "{driver} {}, {}",
                 availability.as_str_name(),

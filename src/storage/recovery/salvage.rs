@@ -127,38 +127,12 @@ pub(crate) fn salvage(
 
     let RaftStores { db, log, .. } = RaftStores::open(target, ring, &RaftStoreOptions::default())?;
 
-    // Load the objects. After an interrupted snapshot install, the log belongs to an earlier
-    // history than the database, and must not be used.
-    let is_foreign = |log: &RaftLog<Overlay>| {
-        log.term(applied.index)
-            .is_ok_and(|term| term != applied.term)
-    };
+    // Load the objects. The log can help only if it is readable up to the database's state.
     let whole_log = old_log.as_ref().ok().filter(|log| {
         let start = log.last_compacted().index;
-        !is_foreign(log) && readable_end(log, start) >= applied.index.max(start + 1)
+        !is_foreign_log(log, applied) && readable_end(log, start) >= applied.index.max(start + 1)
     });
-
-    // Decide from which log index on the database's rows can be trusted: 0 means all rows,
-    // `u64::MAX` none, and `None` that the rows are not needed at all.
-    let current_from = match whole_log {
-        // A log that was never compacted makes up for any damage to the database.
-        Some(log) if log.last_compacted().index == 0 => None,
-        Some(log)
-            if condition == Condition::Incomplete
-                || (condition == Condition::Repaired
-                    && applied.index < log.last_compacted().index) =>
-        {
-            // The database may have lost writes, so redo those that the log still has.
-            rewrite_from_log(&old_db, log, &mut report)?;
-            Some(log.first_index())
-        }
-        None if condition == Condition::Incomplete => Some(u64::MAX),
-        _ => Some(0),
-    };
-    if let Some(current_from) = current_from {
-        let expected = Contents::read(&old_db)?;
-        copy_objects(&old_db.view(), &db, &expected, current_from, &mut report)?;
-    }
+    load_database(&old_db, condition, applied, whole_log, &db, &mut report)?;
     drop(old_db);
 
     // Replay the entries that follow the loaded state, up to the first unreadable entry.
@@ -166,7 +140,7 @@ pub(crate) fn salvage(
     let watermark = super::read_watermark(source).unwrap_or_default();
     let mut last = watermark.last.index;
     if let Ok(old_log) = &old_log {
-        if !is_foreign(old_log) {
+        if !is_foreign_log(old_log, applied) {
             let end = readable_end(old_log, store.applied());
             replay(old_log, &store, end).map_err(SalvageError::Replay)?;
         }
@@ -178,26 +152,79 @@ pub(crate) fn salvage(
         }
     }
 
-    // Report the writes that are known to have existed, but could not be replayed.
+    report_lost_writes(&store, last, old_log.is_err(), &mut report)?;
+    let report = finish(&store, log, identity, &epoch, report)?;
+    remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
+    Ok(report)
+}
+
+/// Returns true if `log` belongs to an earlier history than a database at `applied`, as after an
+/// interrupted snapshot install. Such a log must not be used.
+fn is_foreign_log(log: &RaftLog<Overlay>, applied: LogPosition) -> bool {
+    log.term(applied.index)
+        .is_ok_and(|term| term != applied.term)
+}
+
+/// Copies the objects of `old_db` into `db`, unless a replay of the log will recreate them all.
+fn load_database(
+    old_db: &Arc<Db>,
+    condition: Condition,
+    applied: LogPosition,
+    whole_log: Option<&RaftLog<Overlay>>,
+    db: &Arc<Db>,
+    report: &mut Report,
+) -> Result<(), SalvageError> {
+    // A log that was never compacted makes up for any damage to the database.
+    if whole_log.is_some_and(|log| log.last_compacted().index == 0) {
+        return Ok(());
+    }
+
+    // Decide from which log index on the database's rows can be trusted: 0 means all rows, and
+    // `u64::MAX` none.
+    let current_from = match whole_log {
+        Some(log)
+            if condition == Condition::Incomplete
+                || (condition == Condition::Repaired
+                    && applied.index < log.last_compacted().index) =>
+        {
+            // The database may have lost writes, so redo those that the log still has.
+            rewrite_from_log(old_db, log, report)?;
+            log.first_index()
+        }
+        None if condition == Condition::Incomplete => u64::MAX,
+        _ => 0,
+    };
+
+    let expected = Contents::read(old_db)?;
+    copy_objects(&old_db.view(), db, &expected, current_from, report)?;
+    Ok(())
+}
+
+/// Reports the writes that could not be replayed. `last` is the highest log index that is known to
+/// have existed.
+fn report_lost_writes(
+    store: &Store,
+    last: u64,
+    is_log_lost: bool,
+    report: &mut Report,
+) -> Result<(), StoreError> {
     if last > store.applied() {
         let first = store.applied() + 1;
         report
             .losses
             .push(format!("the writes in log entries {first} to {last}"));
-    } else if old_log.is_err() {
+    } else if is_log_lost {
         report
             .losses
             .push("any writes that were only in the raft log".to_owned());
     }
+
     if let count @ 1.. = store.discarded_indexes()?.len() {
         report
             .losses
             .push(format!("{count} writes that depend on lost objects"));
     }
-
-    let report = finish(&store, log, identity, &epoch, report)?;
-    remove_directory(&scratch).map_err(LogError::io("remove", &scratch))?;
-    Ok(report)
+    Ok(())
 }
 
 /// The position and the object counts that a database should have.
