@@ -77,7 +77,6 @@ fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {
 }
 
 fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
-    let name = service.name();
     // A task that was rejected, as for a missing image, never ran and has no logs.
     let last_state = service
         .scan
@@ -91,11 +90,22 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
         Report::Logs
     };
 
-    // Report a crash loop. A task that succeeds and is restarted after a long delay is a periodic
-    // job, not a crash.
+    check_crash_loop(checks, service, report, was_rejected);
+    check_restarts_exhausted(checks, service, report);
+}
+
+/// Reports a replica whose tasks keep failing, or keep being rejected before they start.
+fn check_crash_loop(
+    checks: &mut Checks<'_>,
+    service: &ServiceFacts,
+    report: Report,
+    was_rejected: bool,
+) {
+    let name = service.name();
     let scan = &service.scan;
-    let object = &service.service;
-    let delay = object.spec().task().restart().delay;
+
+    // A task that succeeds and is restarted after a long delay is a periodic job, not a crash.
+    let delay = service.service.spec().task().restart().delay;
     let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS)
         && !scan.last_exit.as_deref().is_some_and(has_failed);
     if let Some((task, failures)) = &scan.restarting
@@ -125,14 +135,19 @@ fn check_failures(checks: &mut Checks<'_>, service: &ServiceFacts) {
         let finding = checks.add(Kind::CrashLoop, Warning, name, message, fix);
         finding.task_error = failures.error.clone();
     }
+}
 
-    // Report replicas that the restart policy has given up, unless the service has only just
-    // changed.
+/// Reports replicas that the restart policy has given up, unless the service has only just changed.
+fn check_restarts_exhausted(checks: &mut Checks<'_>, service: &ServiceFacts, report: Report) {
+    let name = service.name();
+    let object = &service.service;
     let updated_at = object.meta().updated_at.unwrap_or_default().seconds;
-    let failed = scan
+    let failed = service
+        .scan
         .abandoned
         .as_deref()
         .filter(|task| !failures::seems_finished(task));
+
     if (failed.is_some() || service.has_lost_replica())
         && time::elapsed_secs(updated_at, checks.facts.workload.now) > PENDING_SECS_MAX
     {
@@ -236,14 +251,12 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
 
     let name = service.name();
     let state = Phase::of(&service.service);
-
-    // After the clock was set back, the time of the last progress is in the future and hides any
-    // later progress. The idle time is then negative, so the update is not reported as stuck.
-    let idle_secs = service.earlier.as_ref().map_or(0, |earlier| {
-        checks.facts.workload.now - earlier.progressed_at
-    });
-    let delay_secs = Policy::of(&service.service, /* slots */ 1).delay.as_secs() as i64;
     let is_held = Workload::of(&service.service).hold.is_some();
+    let has_command_failed = is_held && state.is_paused();
+    let now = checks.facts.workload.now;
+    let Some(cause) = describe_blockage(service, has_command_failed, now) else {
+        return;
+    };
 
     // The way out of an update is a rollback, and the way out of a rollback is a new update.
     let (kind, remedy) = match state {
@@ -259,30 +272,6 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
                 service: name.into(),
             },
         ),
-    };
-
-    // Find the cause. A rollout that is merely slow has none, and is not reported.
-    let overdue = service
-        .overdue_waits()
-        .filter(|(_, wait)| !wait.is_for_command())
-        .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
-        .find(|(_, age)| *age > PENDING_SECS_MAX);
-    let has_command_failed = is_held && state.is_paused();
-    let cause = match (state, overdue) {
-        _ if has_command_failed => "is paused because its release command failed".to_owned(),
-        (Phase::Paused | Phase::RollbackPaused, _) => "is paused after a failure".to_owned(),
-        (Phase::Completed | Phase::RolledBack | Phase::Unchanged, _) => "has ended".to_owned(),
-        (_, Some((task, age))) => {
-            let age = format_duration(age);
-            format!(
-                "has waited {age} for task {} to start",
-                short_task_name(task)
-            )
-        }
-        (_, None) if idle_secs - delay_secs >= UPDATE_IDLE_SECS_MAX => {
-            format!("has made no progress for {}", format_duration(idle_secs))
-        }
-        (_, None) => return,
     };
 
     let mut message = format!("the {kind} of service {name} {cause}");
@@ -321,6 +310,47 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
     {
         finding.task_error = failures::cause(task);
     }
+}
+
+/// Says why a rollout does not advance. Returns `None` if the rollout is merely slow.
+fn describe_blockage(service: &ServiceFacts, has_command_failed: bool, now: i64) -> Option<String> {
+    if has_command_failed {
+        return Some("is paused because its release command failed".to_owned());
+    }
+    let state = Phase::of(&service.service);
+    if state.is_paused() {
+        return Some("is paused after a failure".to_owned());
+    }
+    if matches!(
+        state,
+        Phase::Completed | Phase::RolledBack | Phase::Unchanged
+    ) {
+        return Some("has ended".to_owned());
+    }
+
+    let overdue = service
+        .overdue_waits()
+        .filter(|(_, wait)| !wait.is_for_command())
+        .map(|(_, wait)| (&wait.task, wait.age.as_secs() as i64))
+        .find(|(_, age)| *age > PENDING_SECS_MAX);
+    if let Some((task, age)) = overdue {
+        let age = format_duration(age);
+        let task = short_task_name(task);
+        return Some(format!("has waited {age} for task {task} to start"));
+    }
+
+    // After the clock was set back, the time of the last progress is in the future and hides any
+    // later progress. The idle time is then negative, so the update is not reported as stuck.
+    let idle_secs = service
+        .earlier
+        .as_ref()
+        .map_or(0, |earlier| now - earlier.progressed_at);
+    let delay_secs = Policy::of(&service.service, /* slots */ 1).delay.as_secs() as i64;
+    if idle_secs - delay_secs >= UPDATE_IDLE_SECS_MAX {
+        let idle = format_duration(idle_secs);
+        return Some(format!("has made no progress for {idle}"));
+    }
+    None
 }
 
 /// Returns true if an update has ended after a failure, and nothing tries to finish it.
