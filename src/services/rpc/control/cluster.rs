@@ -35,6 +35,19 @@ use crate::storage::{By, ReadTx, Tx};
 
 const NODES_IN_ERROR_MAX: usize = 10;
 
+/// A validated request to update the cluster.
+struct ClusterSpecUpdate {
+    cluster_id: String,
+    /// The version of the cluster that the client has read.
+    version: Version,
+    spec: ClusterSpec,
+    rotation: KeyRotation,
+    /// Whether to abort the running rotation of the root CA.
+    abort: bool,
+    /// Whether to start a rotation of the root CA even if some Engines are too old for it.
+    force: bool,
+}
+
 impl ControlService {
     pub(super) async fn get_cluster(
         &self,
@@ -48,8 +61,7 @@ impl ControlService {
         .await
     }
 
-    /// Replaces the cluster's spec. Planning a change of the root CA is asynchronous, so it happens
-    /// between two transactions: one reads the cluster, and the other rechecks and writes it.
+    /// Replaces the cluster's spec.
     pub(super) async fn update_cluster(
         &self,
         request: Request<UpdateClusterRequest>,
@@ -61,71 +73,96 @@ impl ControlService {
         let version = present(request.cluster_version)?;
         let spec = present(request.spec)?;
         check_spec(&spec)?;
-        let rotation = request.rotation.unwrap_or_default();
 
-        let control = self.clone();
-        let write = async move {
-            // Read in a write transaction, which also sees proposed but unapplied changes.
-            let read = |tx: &mut Tx| -> ControlResult<(Cluster, bool)> {
-                let cluster = fetch::<Cluster>(tx, &request.cluster_id)?;
-                let has_read_spec = has_same_spec(tx, &cluster, version.index)?;
-                Ok((cluster, has_read_spec))
-            };
-            let (current, has_read_spec) = control.store.update(read).await?;
-
-            // Fail early if the stored root is invalid.
-            load_root_ca(&current)?;
-
-            // Plan a new root only if the client has seen the current spec. A stale request fails
-            // the version check below anyway.
-            let new_root = if has_read_spec && !abort {
-                change::plan_root_change(&current, spec.ca_config(), &control.security).await?
-            } else {
-                None
-            };
-            let check_engine_versions = starts_rotation(&current, new_root.as_ref()) && !force;
-
-            let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
-                if check_engine_versions {
-                    reject_if_engines_too_old(tx)?;
-                }
-
-                let mut cluster = fetch::<Cluster>(tx, &request.cluster_id)?;
-                // Require the exact version that the client has read only if the spec or the root
-                // has changed since. For example, the rotation that it wants to abort may have
-                // finished.
-                let is_root_outdated = (new_root.is_some() && cluster.root_ca != current.root_ca)
-                    || (abort && cluster.root_ca().root_rotation.is_none());
-                if is_root_outdated || !has_same_spec(tx, &cluster, version.index)? {
-                    set_version(&mut cluster, version);
-                }
-
-                // Apply the planned root, but keep the join tokens, which may have been rotated
-                // since the plan was made.
-                if let Some(mut root) = new_root {
-                    check_key_encryption(tx, root.clone())?;
-                    root.join_tokens = cluster.root_ca().join_tokens.clone();
-                    cluster.root_ca = Some(root);
-                }
-                if abort {
-                    abort_rotation(&mut cluster, spec.ca_config().force_rotate);
-                }
-
-                // Store the spec, and rotate the join tokens and the unlock key as requested.
-                warn_if_heartbeat_reset(&cluster, &spec);
-                warn_if_snapshots_requested(&cluster, &spec);
-                cluster.spec = Some(with_volume_affinity(without_signing_ca(spec), &cluster));
-                purge_expired_revocations(tx, &mut cluster)?;
-                rotate_requested_tokens(tx, &mut cluster, &rotation)?;
-                autolock::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
-                    .map_err(ControlError::internal)?;
-                Ok(tx.update(cluster)?)
-            };
-            control.transact(update).await
+        let update = ClusterSpecUpdate {
+            cluster_id: request.cluster_id,
+            version,
+            spec,
+            rotation: request.rotation.unwrap_or_default(),
+            abort,
+            force,
         };
+        let control = self.clone();
+        let write = async move { control.plan_and_write_cluster(update).await };
 
         let cluster = Some(redacted(&*self.write(write).await?));
         Ok(Response::new(UpdateClusterResponse { cluster }))
+    }
+
+    /// Carries out an update. Planning a change of the root CA is asynchronous, so it happens
+    /// between two transactions: one reads the cluster, and the other rechecks and writes it.
+    async fn plan_and_write_cluster(
+        &self,
+        update: ClusterSpecUpdate,
+    ) -> ControlResult<Arc<Cluster>> {
+        // Read in a write transaction, which also sees proposed but unapplied changes.
+        let (current, has_read_spec) = self.store.update(|tx| update.read_current(tx)).await?;
+
+        // Fail early if the stored root is invalid.
+        load_root_ca(&current)?;
+
+        // Plan a new root only if the client has seen the current spec. A stale request fails
+        // the version check below anyway.
+        let new_root = if has_read_spec && !update.abort {
+            change::plan_root_change(&current, update.spec.ca_config(), &self.security).await?
+        } else {
+            None
+        };
+
+        self.transact(|tx| update.apply(tx, &current, new_root))
+            .await
+    }
+}
+
+impl ClusterSpecUpdate {
+    /// Returns the stored cluster, and whether the client has read its current spec.
+    fn read_current(&self, tx: &Tx) -> ControlResult<(Cluster, bool)> {
+        let cluster = fetch::<Cluster>(tx, &self.cluster_id)?;
+        let has_read_spec = has_same_spec(tx, &cluster, self.version.index)?;
+        Ok((cluster, has_read_spec))
+    }
+
+    /// Writes the update. `planned_from` is the cluster as it was when `new_root` was planned.
+    fn apply(
+        self,
+        tx: &mut Tx,
+        planned_from: &Cluster,
+        new_root: Option<RootCa>,
+    ) -> ControlResult<Arc<Cluster>> {
+        if starts_rotation(planned_from, new_root.as_ref()) && !self.force {
+            reject_if_engines_too_old(tx)?;
+        }
+
+        // Require the exact version that the client has read only if the spec or the root has
+        // changed since. For example, the rotation that it wants to abort may have finished.
+        let mut cluster = fetch::<Cluster>(tx, &self.cluster_id)?;
+        let is_root_outdated = (new_root.is_some() && cluster.root_ca != planned_from.root_ca)
+            || (self.abort && cluster.root_ca().root_rotation.is_none());
+        if is_root_outdated || !has_same_spec(tx, &cluster, self.version.index)? {
+            set_version(&mut cluster, self.version);
+        }
+
+        // Apply the planned root, but keep the join tokens, which may have been rotated
+        // since the plan was made.
+        if let Some(mut root) = new_root {
+            check_key_encryption(tx, root.clone())?;
+            root.join_tokens = cluster.root_ca().join_tokens.clone();
+            cluster.root_ca = Some(root);
+        }
+        if self.abort {
+            abort_rotation(&mut cluster, self.spec.ca_config().force_rotate);
+        }
+
+        // Store the spec, and rotate the join tokens and the unlock key as requested.
+        let spec = self.spec;
+        warn_if_heartbeat_reset(&cluster, &spec);
+        warn_if_snapshots_requested(&cluster, &spec);
+        cluster.spec = Some(with_volume_affinity(without_signing_ca(spec), &cluster));
+        purge_expired_revocations(tx, &mut cluster)?;
+        rotate_requested_tokens(tx, &mut cluster, &self.rotation)?;
+        autolock::update_unlock_key(&mut cluster, self.rotation.manager_unlock_key)
+            .map_err(ControlError::internal)?;
+        Ok(tx.update(cluster)?)
     }
 }
 

@@ -214,19 +214,7 @@ impl AssignmentSet {
         // exception: the scheduler sets it.
         let resend = changed || state == TaskState::Assigned as i32;
         if resend {
-            // Registry logins and looked-up variables are not stored in the task, so fill them into
-            // the agent's copy.
-            if needs_dependencies && let Some(credential) = source.credential(task)? {
-                let shown = Arc::make_mut(&mut shown);
-                registries::set_credential(shown.spec.get_or_insert_default(), &credential);
-                encoded = shown.encode_to_vec();
-            }
-            if variables::has_lookups(task.spec()) {
-                let shown = Arc::make_mut(&mut shown);
-                let spec = shown.spec.get_or_insert_default();
-                if let Some(Runtime::Container(container)) = &mut spec.runtime {
-                    container.env = source.environment(task)?;
-                }
+            if complete_agent_copy(&mut shown, task, needs_dependencies, source)? {
                 encoded = shown.encode_to_vec();
             }
 
@@ -486,6 +474,32 @@ impl AssignmentSet {
         }
         released
     }
+}
+
+/// Fills the registry login and the looked-up variables, which are not stored in `task`, into the
+/// copy that the agent gets. Returns whether the copy may have changed.
+fn complete_agent_copy(
+    shown: &mut Arc<Task>,
+    task: &Arc<Task>,
+    needs_dependencies: bool,
+    source: &impl DependencySource,
+) -> Result<bool, StoreError> {
+    let mut changed = false;
+    if needs_dependencies && let Some(credential) = source.credential(task)? {
+        let shown = Arc::make_mut(shown);
+        registries::set_credential(shown.spec.get_or_insert_default(), &credential);
+        changed = true;
+    }
+
+    if variables::has_lookups(task.spec()) {
+        let shown = Arc::make_mut(shown);
+        let spec = shown.spec.get_or_insert_default();
+        if let Some(Runtime::Container(container)) = &mut spec.runtime {
+            container.env = source.environment(task)?;
+        }
+        changed = true;
+    }
+    Ok(changed)
 }
 
 fn read_dependency(

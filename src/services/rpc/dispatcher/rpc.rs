@@ -130,6 +130,29 @@ impl ActiveTerm {
     }
 }
 
+/// Redirects an Engine to the manager on its own host, instead of opening a session.
+async fn turn_away_engine(
+    active: &ActiveTerm,
+    caller: &Caller,
+    path: &LocalPath<'_>,
+    session_id: String,
+) -> Feed<SessionMessage> {
+    let store = &active.store;
+    let id = caller.node_id.as_str();
+    if *path.manager_id != *active.node_id && store.view(restore::is_paused) {
+        let record =
+            store.update(|tx| restore::edit_node(tx, id, |node| node.was_turned_away = true));
+        let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
+    }
+
+    // An Engine that has had a session since its start is the original, and has merely
+    // picked the wrong manager.
+    if session_id.is_empty() {
+        active.detect_copy(caller, path.manager_id);
+    }
+    session::redirect(active, caller, path, session_id).await
+}
+
 #[tonic::async_trait]
 impl DispatcherApi for Dispatcher {
     type SessionStream = Feed<SessionMessage>;
@@ -168,21 +191,8 @@ impl DispatcherApi for Dispatcher {
                 // The address of a local connection says nothing about the host.
                 caller.remote_addr = None;
             } else if active.cluster_info.borrow().autolock {
-                if *path.manager_id != *active.node_id && store.view(restore::is_paused) {
-                    let record = store.update(|tx| {
-                        restore::edit_node(tx, id, |node| node.was_turned_away = true)
-                    });
-                    let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
-                }
-
-                // An Engine that has had a session since its start is the original, and has merely
-                // picked the wrong manager.
-                if request.session_id.is_empty() {
-                    active.detect_copy(&caller, path.manager_id);
-                }
-                return Ok(Response::new(
-                    session::redirect(&active, &caller, &path, request.session_id).await,
-                ));
+                let redirect = turn_away_engine(&active, &caller, &path, request.session_id).await;
+                return Ok(Response::new(redirect));
             }
         }
 

@@ -66,34 +66,8 @@ pub(super) fn assess(
     };
     let wait = context.waits.of_held(service)?.or(wait);
 
-    // Choose the phase. A wait that only the operator can end comes first. Otherwise the service is
-    // not blocked as long as any task advances.
-    let awaits_turn = wait
-        .as_ref()
-        .is_some_and(|wait| matches!(wait.cause, Cause::Room { .. }) && !wait.is_overdue());
-    let needs_operator = |wait: &Wait| wait.lacks_dependency() || wait.is_for_awaited_volume();
-    let phase = if wait.as_ref().is_some_and(needs_operator) {
-        Phase::Blocked
-    } else if scan.is_advancing || scan.stopping.is_some() || awaits_turn {
-        Phase::Progressing
-    } else if scan.blocked.is_some() || wait.as_ref().is_some_and(|wait| is_refused(&wait.task)) {
-        Phase::Blocked
-    } else if is_updating {
-        Phase::Progressing
-    } else if scan.abandoned.is_some() || (is_job && has_no_node) {
-        Phase::Abandoned
-    } else if done < total || running > total {
-        Phase::Blocked
-    } else if scan.is_unstable {
-        Phase::Monitoring
-    } else {
-        Phase::Converged
-    };
-    // The restarts of the task that has paused an update are no progress.
-    let phase = match phase {
-        Phase::Progressing | Phase::Monitoring if is_paused(service) => Phase::Blocked,
-        other => other,
-    };
+    let has_wrong_count = done < total || running > total;
+    let phase = choose_phase(service, &scan, wait.as_ref(), has_no_node, has_wrong_count);
 
     // Report failures only if neither an update nor a limit on attempts will end the restarts.
     let endless_restarts = scan
@@ -113,6 +87,46 @@ pub(super) fn assess(
         obstacle: obstacle.unwrap_or_default(),
         skipped_nodes: skipped_nodes(service, &nodes),
     })
+}
+
+/// Chooses the phase to report. `has_wrong_count` means that too few tasks are up to date or
+/// complete, or that too many are running.
+fn choose_phase(
+    service: &Service,
+    scan: &TaskScan,
+    wait: Option<&Wait>,
+    has_no_node: bool,
+    has_wrong_count: bool,
+) -> Phase {
+    // A wait that only the operator can end comes first.
+    if wait.is_some_and(|wait| wait.lacks_dependency() || wait.is_for_awaited_volume()) {
+        return Phase::Blocked;
+    }
+
+    // Otherwise the service is not blocked as long as any task advances.
+    let awaits_turn =
+        wait.is_some_and(|wait| matches!(wait.cause, Cause::Room { .. }) && !wait.is_overdue());
+    let phase = if scan.is_advancing || scan.stopping.is_some() || awaits_turn {
+        Phase::Progressing
+    } else if scan.blocked.is_some() || wait.is_some_and(|wait| is_refused(&wait.task)) {
+        Phase::Blocked
+    } else if is_in_progress(service) {
+        Phase::Progressing
+    } else if scan.abandoned.is_some() || (task::is_job(service) && has_no_node) {
+        Phase::Abandoned
+    } else if has_wrong_count {
+        Phase::Blocked
+    } else if scan.is_unstable {
+        Phase::Monitoring
+    } else {
+        Phase::Converged
+    };
+
+    // The restarts of the task that has paused an update are no progress.
+    match phase {
+        Phase::Progressing | Phase::Monitoring if is_paused(service) => Phase::Blocked,
+        other => other,
+    }
 }
 
 /// Assesses a stopped service, which has converged once agents have reported the end of every task,

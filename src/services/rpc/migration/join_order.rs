@@ -56,7 +56,10 @@ impl Delays {
 pub(super) fn delay_certificates(routes: Routes, store: Store, raft: Handle) -> Routes {
     let delays = Arc::new(Delays::default());
     let layer = middleware::from_fn(move |request: Request, next: Next| {
-        let (store, raft, delays) = (store.clone(), raft.clone(), delays.clone());
+        let store = store.clone();
+        let raft = raft.clone();
+        let delays = delays.clone();
+
         let caller = request.extensions().get::<Caller>();
         let node_id = caller
             .filter(|_| request.uri().path() == CERTIFICATE_PATH)

@@ -134,24 +134,7 @@ impl ControlService {
             steps.iter().map(|step| step.run(tx)).collect::<Vec<_>>()
         };
         let outcomes = self.store.dry_run(try_all).await?;
-
-        // Steps that succeeded make up the plan, and those that failed are obstacles.
-        let mut plan = Vec::new();
-        let mut changes = Vec::new();
-        for (step, outcome) in steps.into_iter().zip(outcomes) {
-            match outcome {
-                Ok(action) => {
-                    plan.push(step.describe(action));
-                    if action != Action::Keep {
-                        changes.push(step);
-                    }
-                }
-                Err(error) => {
-                    let (kind, name) = step.subject();
-                    obstacles.push(format!("{kind} {name}: {error}"));
-                }
-            }
-        }
+        let (mut plan, changes) = sort_outcomes(steps, outcomes, &mut obstacles);
 
         // Commit the steps, each in its own transaction.
         if !dry_run && obstacles.is_empty() {
@@ -232,6 +215,33 @@ impl ControlService {
             versions,
         })
     }
+}
+
+/// Returns the plan, which lists the steps that succeeded in a trial, and those of its steps that
+/// change something. Steps that failed are added to `obstacles`.
+fn sort_outcomes(
+    steps: Vec<Step>,
+    outcomes: Vec<ControlResult<Action>>,
+    obstacles: &mut Vec<String>,
+) -> (Vec<RestoreStep>, Vec<Step>) {
+    let mut plan = Vec::new();
+    let mut changes = Vec::new();
+
+    for (step, outcome) in steps.into_iter().zip(outcomes) {
+        match outcome {
+            Ok(action) => {
+                plan.push(step.describe(action));
+                if action != Action::Keep {
+                    changes.push(step);
+                }
+            }
+            Err(error) => {
+                let (kind, name) = step.subject();
+                obstacles.push(format!("{kind} {name}: {error}"));
+            }
+        }
+    }
+    (plan, changes)
 }
 
 /// Appends to the note that the plan shows for a record.

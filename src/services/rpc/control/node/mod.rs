@@ -84,85 +84,32 @@ impl ControlService {
         let request = request.into_inner();
         required(&request.node_id)?;
         let version = present(request.node_version)?;
-        let mut spec = present(request.spec)?;
+        let spec = present(request.spec)?;
         let desired_role = check_spec(&spec)?;
-        let members = self.members.members();
-        let allow_engines = self.options.allow_engine_managers;
+
+        let update = NodeSpecUpdate {
+            node_id: request.node_id,
+            version,
+            desired_role,
+            force,
+            merge_pairs,
+            allow_engines: self.options.allow_engine_managers,
+            members: self.members.members(),
+            group: self.members.clone(),
+        };
 
         // A forced demotion is registered before the write, because the role manager acts as soon as
         // it sees the new role.
-        let forced_id = (force && desired_role == NodeRole::Worker).then(|| {
-            let node = self.store.view(|tx| tx.get::<Node>(&request.node_id));
-            let node = node.ok().flatten().filter(|_| merge_pairs);
-            let swarmd_id = node.as_deref().and_then(pair::hidden_swarmd_id);
-            swarmd_id.unwrap_or(&request.node_id).to_owned()
-        });
+        let is_forced_demotion = force && desired_role == NodeRole::Worker;
+        let forced_id = is_forced_demotion.then(|| self.role_holder_id(&update));
         if let Some(id) = &forced_id {
             self.members.set_force_demotion(id, true);
         }
 
-        let group = self.members.clone();
-        let update = move |tx: &mut Tx| -> ControlResult<Arc<Node>> {
-            let mut node = fetch::<Node>(tx, &request.node_id)?;
-            pair::preserve_record(&node, &mut spec);
-            let mut current = node.spec().clone();
-            let requested = spec.clone();
-
-            // A demotion must leave a quorum, and a Docker Engine may be promoted only during a
-            // migration.
-            let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
-                if is_desired_manager(node) && desired_role == NodeRole::Worker {
-                    check_demotion(tx, node, members.as_deref(), force)?;
-                }
-                if !is_desired_manager(node) && desired_role == NodeRole::Manager {
-                    // The setting often outlasts the migration, so it does not suffice.
-                    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
-                    let is_migrating =
-                        members::is_migrating(&managers, members.as_deref().unwrap_or_default());
-                    check_engine_promotion(tx, node, allow_engines && is_migrating)?;
-                    // This may cancel a forced demotion, whose force must not apply to a later one.
-                    group.set_force_demotion(&node.id, false);
-                }
-                Ok(())
-            };
-
-            if merge_pairs && let Some(id) = pair::hidden_swarmd_id(&node) {
-                // The role belongs to the swarmd node; the Engine stays a worker.
-                let mut swarmd = fetch::<Node>(tx, id)?;
-                check_role(tx, &swarmd)?;
-                current.desired_role = swarmd.spec().desired_role;
-                swarmd.spec.get_or_insert_default().desired_role = spec.desired_role;
-                tx.update(swarmd)?;
-                spec.set_desired_role(NodeRole::Worker);
-            } else {
-                check_role(tx, &node)?;
-            }
-
-            // Store the spec. A mere drain or demotion is accepted even from a client that has read
-            // an older version of the node.
-            if !only_drains_or_demotes(&current, &requested) {
-                set_version(&mut node, version);
-            }
-            node.spec = Some(spec);
-            trim_attachments(&mut node);
-            let node = tx.update(node)?;
-
-            // A change of availability makes the status of an earlier drain obsolete.
-            let changes_availability = current.availability != requested.availability;
-            if changes_availability {
-                tx.delete_record::<DrainStatus>(node.id.as_str())?;
-            }
-            // Docker's drain of a node that is already drained sends the same spec again.
-            if task::is_drained(&node) && (changes_availability || current == requested) {
-                drain::cut_short(tx, &node.id)?;
-            }
-            Ok(node)
-        };
-
         // A cancelled request must not leave the force set for a later demotion.
         let control = self.clone();
         let write = async move {
-            let result = control.transact(update).await;
+            let result = control.transact(move |tx| update.apply(tx, spec)).await;
             if let (Some(id), Err(_)) = (&forced_id, &result) {
                 control.members.set_force_demotion(id, false);
             }
@@ -171,6 +118,19 @@ impl ControlService {
         let result = self.write(write).await;
         let node = Some(Arc::unwrap_or_clone(result?));
         Ok(Response::new(UpdateNodeResponse { node }))
+    }
+
+    /// Returns the ID of the node whose role `update` sets. In the merged view of a pair, that is
+    /// the `swarmd` node.
+    fn role_holder_id(&self, update: &NodeSpecUpdate) -> String {
+        let node = self.store.view(|tx| tx.get::<Node>(&update.node_id));
+        if update.merge_pairs
+            && let Ok(Some(node)) = &node
+            && let Some(swarmd_id) = pair::hidden_swarmd_id(node)
+        {
+            return swarmd_id.to_owned();
+        }
+        update.node_id.clone()
     }
 
     pub(super) async fn remove_node(
@@ -276,6 +236,85 @@ impl ControlService {
         node.is_some_and(|node| {
             !is_desired_manager(&node) && members::of_node(&members, &node.id).is_some()
         })
+    }
+}
+
+/// The parameters of the transaction that replaces a node's spec.
+struct NodeSpecUpdate {
+    node_id: String,
+    /// The version of the node that the client has read.
+    version: Version,
+    desired_role: NodeRole,
+    force: bool,
+    merge_pairs: bool,
+    /// Whether the settings allow Docker Engines as managers.
+    allow_engines: bool,
+    /// The raft members when the request arrived, if they were known.
+    members: Option<Vec<MemberView>>,
+    group: Arc<dyn members::Group>,
+}
+
+impl NodeSpecUpdate {
+    /// Stores `spec`, and returns the updated node.
+    fn apply(&self, tx: &mut Tx, mut spec: NodeSpec) -> ControlResult<Arc<Node>> {
+        let mut node = fetch::<Node>(tx, &self.node_id)?;
+        pair::preserve_record(&node, &mut spec);
+        let mut current = node.spec().clone();
+        let requested = spec.clone();
+
+        if self.merge_pairs
+            && let Some(id) = pair::hidden_swarmd_id(&node)
+        {
+            // The role belongs to the swarmd node; the Engine stays a worker.
+            let mut swarmd = fetch::<Node>(tx, id)?;
+            self.check_role(tx, &swarmd)?;
+            current.desired_role = swarmd.spec().desired_role;
+            swarmd.spec.get_or_insert_default().desired_role = spec.desired_role;
+            tx.update(swarmd)?;
+            spec.set_desired_role(NodeRole::Worker);
+        } else {
+            self.check_role(tx, &node)?;
+        }
+
+        // Store the spec. A mere drain or demotion is accepted even from a client that has read
+        // an older version of the node.
+        if !only_drains_or_demotes(&current, &requested) {
+            set_version(&mut node, self.version);
+        }
+        node.spec = Some(spec);
+        trim_attachments(&mut node);
+        let node = tx.update(node)?;
+
+        // A change of availability makes the status of an earlier drain obsolete.
+        let changes_availability = current.availability != requested.availability;
+        if changes_availability {
+            tx.delete_record::<DrainStatus>(node.id.as_str())?;
+        }
+        // Docker's drain of a node that is already drained sends the same spec again.
+        if task::is_drained(&node) && (changes_availability || current == requested) {
+            drain::cut_short(tx, &node.id)?;
+        }
+        Ok(node)
+    }
+
+    /// Checks a change of role. A demotion must leave a quorum, and a Docker Engine may be promoted
+    /// only during a migration.
+    fn check_role(&self, tx: &Tx, node: &Node) -> ControlResult<()> {
+        let members = self.members.as_deref();
+        if is_desired_manager(node) && self.desired_role == NodeRole::Worker {
+            check_demotion(tx, node, members, self.force)?;
+        }
+
+        if !is_desired_manager(node) && self.desired_role == NodeRole::Manager {
+            // The setting often outlasts the migration, so it does not suffice.
+            let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
+            let is_migrating = members::is_migrating(&managers, members.unwrap_or_default());
+            check_engine_promotion(tx, node, self.allow_engines && is_migrating)?;
+
+            // This may cancel a forced demotion, whose force must not apply to a later one.
+            self.group.set_force_demotion(&node.id, false);
+        }
+        Ok(())
     }
 }
 

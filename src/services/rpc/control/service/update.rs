@@ -139,18 +139,7 @@ pub(crate) fn update(
     let keeps_run = !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Stop;
     before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
-        roll_back(&mut service)?;
-        rollout::hold::follow_rollback(tx, &before, &mut service, time::now())?;
-        adopt_credential(service.spec.get_or_insert_default(), &change.spec);
-
-        // Objects that the previous spec references may have been removed.
-        check_secrets_and_configs(tx, service.spec())?;
-        check_networks(tx, service.spec())?;
-        if let Some(id) = missing_added_network(tx, service.spec(), &old)? {
-            return Err(ControlError::invalid(format!(
-                "cannot roll back: network {id} no longer exists"
-            )));
-        }
+        install_previous_spec(tx, &mut service, &before, &old, &change.spec)?;
     } else {
         check_added_networks(tx, &change.spec, &old)?;
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
@@ -187,6 +176,30 @@ pub(crate) fn update(
     // The store rejects the write if the service has changed since this version.
     set_version(&mut service, version);
     Ok(tx.update(service)?)
+}
+
+/// Rolls `service` back from the spec `old`. Only the registry credentials are taken from `sent`,
+/// the spec in the request.
+fn install_previous_spec(
+    tx: &mut Tx,
+    service: &mut Service,
+    before: &Service,
+    old: &ServiceSpec,
+    sent: &ServiceSpec,
+) -> ControlResult<()> {
+    roll_back(service)?;
+    rollout::hold::follow_rollback(tx, before, service, time::now())?;
+    adopt_credential(service.spec.get_or_insert_default(), sent);
+
+    // Objects that the previous spec references may have been removed.
+    check_secrets_and_configs(tx, service.spec())?;
+    check_networks(tx, service.spec())?;
+    if let Some(id) = missing_added_network(tx, service.spec(), old)? {
+        return Err(ControlError::invalid(format!(
+            "cannot roll back: network {id} no longer exists"
+        )));
+    }
+    Ok(())
 }
 
 /// Starts a new run of a job after an update, unless the update only stops or starts the job

@@ -474,18 +474,7 @@ fn missed_data(
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<String>, StoreError> {
-    // Examine the slots that have data. If none has, the first slot stands for all.
-    let mut slots: Vec<u64> = stored::slots_with_data(view, service)?
-        .into_keys()
-        .take(SLOTS_MAX)
-        .collect();
-    if slots.is_empty() {
-        slots.push(1);
-    }
-    let replicas: Vec<Replica> = slots
-        .into_iter()
-        .filter_map(|slot| Replica::of_service(service, slot))
-        .collect();
+    let replicas = replicas_to_examine(view, service)?;
     let homes = Homes::read_for(view, service, &replicas)?;
 
     let name = &service.spec().annotations().name;
@@ -556,6 +545,22 @@ fn missed_data(
         texts.insert(0, format!("service {name} is now pinned, and leaves the data of {left} behind; no data is copied"));
     }
     Ok(texts)
+}
+
+/// Returns the replicas whose slots have data. If none has, the first slot stands for all.
+fn replicas_to_examine(view: &ReadTx, service: &Service) -> Result<Vec<Replica>, StoreError> {
+    let mut slots: Vec<u64> = stored::slots_with_data(view, service)?
+        .into_keys()
+        .take(SLOTS_MAX)
+        .collect();
+    if slots.is_empty() {
+        slots.push(1);
+    }
+
+    Ok(slots
+        .into_iter()
+        .filter_map(|slot| Replica::of_service(service, slot))
+        .collect())
 }
 
 /// Warns if another service has the data of `volume`, and this service may run on a node without
