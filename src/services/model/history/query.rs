@@ -235,7 +235,9 @@ fn find_data(
 
 /// Adds the data to a record of a secret or config, from the object itself if it still exists.
 fn with_data(view: &ReadTx, mut record: HistoryRecord) -> Result<HistoryRecord, QueryError> {
-    let (kind, name, id) = (&record.kind, &record.name, &record.object_id);
+    let kind = &record.kind;
+    let name = &record.name;
+    let id = &record.object_id;
     let gone = |what| Unanswerable(format!("{kind} {name}: its {what} is not kept"));
     let mut object = object_of(&record).ok_or_else(|| gone("spec"))?;
 
@@ -358,7 +360,8 @@ pub fn select(
     view: &ReadTx,
     request: &RestoreHistoryRequest,
 ) -> Result<HistorySelection, QueryError> {
-    let (object, stack) = (&request.object, &request.stack);
+    let object = &request.object;
+    let stack = &request.stack;
     let histories = if stack.is_empty() {
         vec![resolve(view, object)?]
     } else {

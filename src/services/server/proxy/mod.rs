@@ -418,7 +418,8 @@ where
                     inner.call(request).await
                 }
                 Err(status) => {
-                    let (path, code) = (method.path, status.code());
+                    let path = method.path;
+                    let code = status.code();
                     tracing::debug!(path, ?code, "{}", status.message());
                     Ok(status.into_http())
                 }
