@@ -221,7 +221,8 @@ impl Client {
 
     /// Returns the manager nodes, and the number of all nodes.
     pub(crate) async fn managers_and_node_count(&self) -> Result<(Vec<Node>, usize)> {
-        let (mut managers, mut node_count) = (Vec::new(), 0);
+        let mut managers = Vec::new();
+        let mut node_count = 0;
         let mut pages = self.pages(ListNodesRequest::default()).await?;
         while let Some(page) = pages.try_next().await? {
             node_count += page.len();

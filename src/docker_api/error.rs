@@ -60,7 +60,8 @@ impl Error {
 impl From<Status> for Error {
     /// Formats the status as grpc-go does, because clients match on that text.
     fn from(status: Status) -> Error {
-        let (code, description) = (status.code(), status.message());
+        let code = status.code();
+        let description = status.message();
         let http_status = match code {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
                 StatusCode::BAD_REQUEST

@@ -280,7 +280,8 @@ async fn cluster_id_and_applied_index(channel: &Channel) -> Result<(String, u64)
 /// Finds the oldest index within [`REPLAY_ENTRIES`] of `applied_index` that has not been compacted,
 /// by binary search.
 async fn replay_start(channel: &Channel, applied_index: u64) -> u64 {
-    let (mut low, mut high) = (applied_index.saturating_sub(REPLAY_ENTRIES), applied_index);
+    let mut low = applied_index.saturating_sub(REPLAY_ENTRIES);
+    let mut high = applied_index;
     let mut probe = low;
     while low < high {
         if watch_from(channel, probe).await.is_ok() {

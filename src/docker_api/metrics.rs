@@ -62,14 +62,20 @@ pub(crate) static REQUEST_DURATION: LazyLock<Option<HistogramVec>> = LazyLock::n
 
 /// Serves, times and logs a request. Its ID is in the tracing span and the `X-Request-Id` header.
 pub(super) async fn observe(router: Router, request: Request) -> Result<Response, Infallible> {
-    let (started, id) = (Instant::now(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
+    let started = Instant::now();
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     let span = tracing::info_span!("request", id);
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let mut response = router.oneshot(request).instrument(span.clone()).await?;
+
     // `swarmd proxy` keeps the ID under which the manager has logged the request.
     let header = response.headers_mut().entry("x-request-id");
     header.or_insert(id.into());
-    let (path, status, elapsed) = (uri.path(), response.status(), started.elapsed());
+
+    let path = uri.path();
+    let status = response.status();
+    let elapsed = started.elapsed();
     if let Some(duration) = &*REQUEST_DURATION {
         let route = route_label(method.as_str(), path);
         duration

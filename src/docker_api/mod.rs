@@ -89,8 +89,8 @@ impl Api {
             mut actor,
             may_delegate,
         } = origin.unwrap_or_default();
-        let user = request.headers().get(USER_HEADER).filter(|_| may_delegate);
-        if let Some(user) = user.and_then(|user| user.to_str().ok()) {
+        let user = request.headers().get(USER_HEADER);
+        if may_delegate && let Some(user) = user.and_then(|user| user.to_str().ok()) {
             user.clone_into(&mut actor.user);
         }
         let context = Context {

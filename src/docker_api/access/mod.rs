@@ -228,7 +228,8 @@ impl Restricted {
             StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => &self.read_audit,
             _ => return response,
         };
-        let (user, listener) = (&attempt.origin.actor.user, &attempt.origin.actor.listener);
+        let user = &attempt.origin.actor.user;
+        let listener = &attempt.origin.actor.listener;
         let method = format!("{:.10}", attempt.method.as_str());
         let path = format!("{:.100}", attempt.path);
         let error = format!("{message:.250}");

@@ -67,7 +67,11 @@ fn service_of_writer(container: &Value) -> Option<&str> {
     let is_writer = mounts
         .iter()
         .any(|mount| is_named_volume(mount) && mount["ReadOnly"] != true);
-    label("com.docker.swarm.service.name").filter(|_| is_task && is_writer)
+    if is_task && is_writer {
+        label("com.docker.swarm.service.name")
+    } else {
+        None
+    }
 }
 
 fn is_named_volume(mount: &Value) -> bool {

@@ -136,7 +136,8 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
     let field = |key: &'static str| -> Result<String> {
         Input::new(&body, call.version).field(key).decode()
     };
-    let (name, driver) = (field("Name")?, field("Driver")?);
+    let name = field("Name")?;
+    let driver = field("Driver")?;
     let is_swarm = driver == "overlay" || field("Scope")? == "swarm";
 
     // Each backend rejects only duplicates of its own networks, so check the other one here.

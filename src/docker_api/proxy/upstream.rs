@@ -170,7 +170,8 @@ impl Upstream {
     }
 
     pub(super) fn unreachable(&self, cause: impl Display) -> Error {
-        let (name, socket) = (self.name, self.socket.display());
+        let name = self.name;
+        let socket = self.socket.display();
         Error::unavailable(format!("cannot reach {name} at {socket}: {cause}"))
     }
 }
@@ -208,7 +209,8 @@ pub(crate) async fn decode(response: Response) -> Result<Value> {
         body.map_err(|error| Error::unavailable(format!("cannot read response: {error}")))?;
     let value = serde_json::from_slice::<Value>(&body);
     if !status.is_success() {
-        let (value, text) = (value.unwrap_or_default(), String::from_utf8_lossy(&body));
+        let value = value.unwrap_or_default();
+        let text = String::from_utf8_lossy(&body);
         return Err(Error::new(
             status,
             value["message"].as_str().unwrap_or(text.trim()),

@@ -123,9 +123,8 @@ pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response
         let is_listed = is_listed.clone();
         blocking(move || {
             let listed = page.into_iter().filter(|network| is_listed(network));
-            Ok(Vec::from_iter(
-                listed.map(|network| NetworkResource(network, version)),
-            ))
+            let resources = listed.map(|network| NetworkResource(network, version));
+            Ok(resources.collect::<Vec<_>>())
         })
     });
     array(pages).await

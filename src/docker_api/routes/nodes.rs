@@ -19,7 +19,8 @@ pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let memberships = filters.enum_numbers("membership", |name| MEMBERSHIP.value(name))?;
     let nodes = client.pages(ListNodesRequest::default()).await?;
     let nodes = retain(nodes, move |node| {
-        let (spec, description) = (node.spec(), node.description());
+        let spec = node.spec();
+        let description = node.description();
         filters.unset_or_any("id", |prefix| node.id.starts_with(prefix))
             && filters.unset_or_any("name", |prefix| description.hostname.starts_with(prefix))
             && filters.labels_match("label", &description.engine().labels)

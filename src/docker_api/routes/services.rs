@@ -133,7 +133,8 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
 
 /// Joins a warning of this API with those of the manager. Docker sends `null` if there are none.
 fn all_warnings<T>(own: Option<String>, response: &tonic::Response<T>) -> Option<Vec<String>> {
-    let all = Vec::from_iter(own.into_iter().chain(warnings::read(response.metadata())));
+    let from_leader = warnings::read(response.metadata());
+    let all: Vec<String> = own.into_iter().chain(from_leader).collect();
     (!all.is_empty()).then_some(all)
 }
 

@@ -85,7 +85,8 @@ pub(crate) async fn info(cx: &Context) -> Result<Response> {
 
 fn host_info() -> Value {
     let host = host::describe();
-    let (platform, resources) = (host.platform(), host.resources());
+    let platform = host.platform();
+    let resources = host.resources();
     json!({
         "ID": host.hostname,
         "Name": host.hostname,

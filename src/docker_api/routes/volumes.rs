@@ -30,7 +30,11 @@ impl Fields for VolumeList {
 
 /// Returns the client if the request can concern cluster volumes, which API 1.42 introduced.
 fn for_cluster(client: Option<Client>, call: &Call) -> Option<Client> {
-    client.filter(|_| call.version.at_least(42))
+    if call.version.at_least(42) {
+        client
+    } else {
+        None
+    }
 }
 
 pub(crate) async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
