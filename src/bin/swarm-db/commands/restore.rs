@@ -58,7 +58,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 }
 
 fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir: &Path) -> String {
-    let (header, manifest) = (&backup.header, &backup.manifest);
+    let header = &backup.header;
+    let manifest = &backup.manifest;
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
         "restored {objects} objects of cluster {} as of entry {} into {}\n",

@@ -52,14 +52,8 @@ impl Source {
             );
         }
 
-        // The node's key file holds the keys that decrypt the log and the snapshots.
         let certificates = path.join("certificates");
-        let key_path = KeyFile::new(&certificates, Kek::default()).key_path();
-        let content = Zeroizing::new(files::read(&key_path)?);
-        let name = key_path.display().to_string();
-        let NodeKey { kek, deks } =
-            NodeKey::parse(&content, &name, "when the Engine stopped", keys)?;
-
+        let NodeKey { kek, deks } = read_node_key(&certificates, keys)?;
         let cert_and_key = KeyFile::new(&certificates, kek.clone()).peek()?;
         let chain = Certificate::parse_bundle(&cert_and_key.certificate_pem)?;
         let subject = chain
@@ -103,25 +97,7 @@ impl Source {
             bail!(Corruption::new(&file, "the file is missing"));
         }
 
-        // Corruption in the log is fatal, unless the caller accepts losing the entries after it.
-        let warnings = corrupt_snapshots
-            .iter()
-            .map(|Corruption { file, reason, .. }| {
-                format!("skipped the corrupt snapshot {}: {reason}", file.display())
-            });
-        let mut warnings: Vec<String> = warnings.chain(scan.warning.take()).collect();
-        if let Some(corruption) = scan.corruption.take() {
-            ensure!(
-                on_corruption == OnCorruption::Truncate && scan.owner.is_some(),
-                corruption
-            );
-            let last = scan.last().index;
-            let file = corruption.file.display();
-            warnings.push(format!(
-                "writes after index {last} are lost: {file}: {}",
-                corruption.reason
-            ));
-        }
+        let warnings = accept_damage(&mut scan, &corrupt_snapshots, on_corruption)?;
 
         // The log and the certificate must come from the same manager.
         let owner = scan.owner.take().unwrap_or_default();
@@ -150,4 +126,42 @@ impl Source {
             warnings,
         })
     }
+}
+
+/// Reads the node's key file, which holds the keys that decrypt the log and the snapshots.
+fn read_node_key(certificates: &Path, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
+    let key_path = KeyFile::new(certificates, Kek::default()).key_path();
+    let content = Zeroizing::new(files::read(&key_path)?);
+    let name = key_path.display().to_string();
+    let key = NodeKey::parse(&content, &name, "when the Engine stopped", keys)?;
+    Ok(key)
+}
+
+/// Returns warnings about the damage that was skipped, or fails if it cannot be accepted.
+fn accept_damage(
+    scan: &mut Scan,
+    corrupt_snapshots: &[Corruption],
+    on_corruption: OnCorruption,
+) -> anyhow::Result<Vec<String>> {
+    let warnings = corrupt_snapshots
+        .iter()
+        .map(|Corruption { file, reason, .. }| {
+            format!("skipped the corrupt snapshot {}: {reason}", file.display())
+        });
+    let mut warnings: Vec<String> = warnings.chain(scan.warning.take()).collect();
+
+    // Corruption in the log is fatal, unless the caller accepts losing the entries after it.
+    if let Some(corruption) = scan.corruption.take() {
+        ensure!(
+            on_corruption == OnCorruption::Truncate && scan.owner.is_some(),
+            corruption
+        );
+        let last = scan.last().index;
+        let file = corruption.file.display();
+        warnings.push(format!(
+            "writes after index {last} are lost: {file}: {}",
+            corruption.reason
+        ));
+    }
+    Ok(warnings)
 }
