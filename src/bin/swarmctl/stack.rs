@@ -78,28 +78,11 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
 
         // Wait for the whole group before stopping the services that it depends on.
         for service in group {
-            loop {
-                let (progress, current) = wait::load(context, &service.id).await?;
-                ensure!(
-                    Workload::of(&current).goal == Goal::Stopped,
-                    "cannot stop stack {name}: service {} was started again, as by a deploy",
-                    resolve::service_name(service)
-                );
-                let tasks = &progress.obstacle;
-                match progress.phase() {
-                    Phase::Converged => done += 1,
-                    Phase::Blocked => unreported.push(tasks.clone()),
-                    _ if started.elapsed() >= args.wait_timeout.unwrap_or(STOP_TIMEOUT) => bail!(
-                        "cannot stop stack {name} in time: still waiting for {tasks}; repeat the \
-                         command to continue"
-                    ),
-                    _ => {
-                        display.show(done, total, &format!("waiting for {tasks}"));
-                        sleep(POLL_INTERVAL).await;
-                        continue;
-                    }
-                }
-                break;
+            let show = |detail: &str| display.show(done, total, detail);
+            let remaining = await_stop(context, args, service, started, show).await?;
+            match remaining {
+                None => done += 1,
+                Some(tasks) => unreported.push(tasks),
             }
         }
     }
@@ -114,6 +97,42 @@ async fn stop(context: &mut Context, args: &Args, services: &[Service]) -> Resul
         unreported.join(", ")
     );
     output::print_line(format!("Stack {name} is stopped."))
+}
+
+/// Waits until the tasks of `service` have stopped. If only tasks on down nodes remain, returns
+/// their description. The timeout counts from `started`.
+async fn await_stop(
+    context: &mut Context,
+    args: &Args,
+    service: &Service,
+    started: Instant,
+    mut show: impl FnMut(&str),
+) -> Result<Option<String>> {
+    let name = &args.stack;
+    loop {
+        let (progress, current) = wait::load(context, &service.id).await?;
+        ensure!(
+            Workload::of(&current).goal == Goal::Stopped,
+            "cannot stop stack {name}: service {} was started again, as by a deploy",
+            resolve::service_name(service)
+        );
+
+        let tasks = &progress.obstacle;
+        match progress.phase() {
+            Phase::Converged => return Ok(None),
+            Phase::Blocked => return Ok(Some(tasks.clone())),
+            _ => {}
+        }
+        if started.elapsed() >= args.wait_timeout.unwrap_or(STOP_TIMEOUT) {
+            bail!(
+                "cannot stop stack {name} in time: still waiting for {tasks}; repeat the \
+                 command to continue"
+            );
+        }
+
+        show(&format!("waiting for {tasks}"));
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Starts all services at once, since the leader orders their tasks. Jobs are not awaited.

@@ -237,6 +237,38 @@ fn status_text(status: &StatusResponse) -> String {
         .members
         .iter()
         .find(|member| member.raft_id == status.leader_raft_id && status.leader_raft_id != 0);
+    let mut fields = basic_fields(status, leader);
+    fields.extend(optional_fields(status));
+
+    let mut text = String::new();
+    for (name, value) in fields {
+        text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
+    }
+    text.push('\n');
+
+    let columns = [
+        "RAFT ID",
+        "NODE",
+        "ADDRESS",
+        "VERSION",
+        "LEADER",
+        "REACHABLE",
+        "MATCH",
+        "LAG",
+    ];
+    let members = status.members.iter();
+    text += &output::table(&columns, members.map(|member| member_cells(status, member)));
+    if leader.is_some() && !status.is_leader {
+        text.push_str("\nMatch and lag are known to the leader only.\n");
+    }
+    text + &findings
+}
+
+/// Returns the names and values of the fields that every status has.
+fn basic_fields(
+    status: &StatusResponse,
+    leader: Option<&MemberStatus>,
+) -> Vec<(&'static str, String)> {
     let leader_text = match leader {
         _ if status.is_leader => "this node".into(),
         Some(leader) if leader.node_id == status.node_id => "this node, not ready yet".into(),
@@ -251,7 +283,8 @@ fn status_text(status: &StatusResponse) -> String {
     let uptime = humantime::format_duration(Duration::from_secs(status.uptime_seconds));
     let objects = status.object_counts.iter().filter(|(_, count)| **count > 0);
     let objects = objects.map(|(table, count)| format!("{table} {count}"));
-    let mut fields = vec![
+
+    vec![
         ("Cluster", status.cluster_id.clone()),
         ("Node", status.host_id.clone()),
         ("Version", status.version.clone()),
@@ -262,9 +295,12 @@ fn status_text(status: &StatusResponse) -> String {
         ("Raft log", raft_log),
         ("Uptime", uptime.to_string()),
         ("Objects", objects.collect::<Vec<_>>().join(", ")),
-    ];
+    ]
+}
 
-    // The remaining fields appear only when they apply.
+/// Returns the names and values of the fields that appear only when they apply.
+fn optional_fields(status: &StatusResponse) -> Vec<(&'static str, String)> {
+    let mut fields = Vec::new();
     if status.paused {
         let text = "paused, so no container starts or stops until `swarmctl cluster resume`";
         fields.push(("Restore", text.to_owned()));
@@ -301,29 +337,7 @@ fn status_text(status: &StatusResponse) -> String {
     {
         fields.push(("Backups", backup::schedule_text(schedule)));
     }
-
-    let mut text = String::new();
-    for (name, value) in fields {
-        text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
-    }
-    text.push('\n');
-
-    let columns = [
-        "RAFT ID",
-        "NODE",
-        "ADDRESS",
-        "VERSION",
-        "LEADER",
-        "REACHABLE",
-        "MATCH",
-        "LAG",
-    ];
-    let members = status.members.iter();
-    text += &output::table(&columns, members.map(|member| member_cells(status, member)));
-    if leader.is_some() && !status.is_leader {
-        text.push_str("\nMatch and lag are known to the leader only.\n");
-    }
-    text + &findings
+    fields
 }
 
 /// Describes the quorum, and how many more failures it would survive.

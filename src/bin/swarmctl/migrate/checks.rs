@@ -52,7 +52,9 @@ impl fmt::Display for Finding {
         let (shown, rest) = self
             .objects
             .split_at(self.objects.len().min(NAMES_SHOWN_MAX));
-        let (severity, problem, names) = (self.severity, self.problem, shown.join(", "));
+        let severity = self.severity;
+        let problem = self.problem;
+        let names = shown.join(", ");
         write!(f, "{severity:?}: {problem}: {}", names.escape_debug())?;
         if !rest.is_empty() {
             write!(f, " and {} more", rest.len())?;

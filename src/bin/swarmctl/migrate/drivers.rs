@@ -39,7 +39,7 @@ impl DriverUse {
     /// Describes this use and the Engine managers that lack its driver, if there are any.
     pub fn missing(&self, state: &State) -> Option<String> {
         let engines = state.engine_managers().filter(|node| !self.is_on(node));
-        let hosts = Vec::from_iter(engines.map(node_name)).join(", ");
+        let hosts = engines.map(node_name).collect::<Vec<_>>().join(", ");
         (!hosts.is_empty()).then(|| format!("{} ({} on {hosts})", self.object, self.driver))
     }
 

@@ -242,7 +242,8 @@ async fn engine_settings() -> anyhow::Result<Value> {
 pub async fn nat_address() -> Option<IpAddr> {
     let saved = engine_settings().await.ok()?;
     let address = |key: &str| text(&saved[key]).parse::<SocketAddr>().ok();
-    let (listen, advertise) = (address("ListenAddr")?, address("AdvertiseAddr")?);
+    let listen = address("ListenAddr")?;
+    let advertise = address("AdvertiseAddr")?;
     let interfaces = if_addrs::get_if_addrs().ok()?;
     let is_local = interfaces.iter().any(|it| it.ip() == advertise.ip());
     let needs_alias =

@@ -330,7 +330,7 @@ impl Switch<'_> {
         {
             let cluster = client.cluster().await?;
             let managers = before.engine().into_iter().chain(&before.cluster.nodes);
-            let managers = Vec::from_iter(managers.filter_map(raft_addr));
+            let managers: Vec<_> = managers.filter_map(raft_addr).collect();
             let token = &cluster.root_ca().join_tokens().manager;
             if let Err(error) = self.host.join(&addresses, &managers, token).await {
                 failure = error_line(&error);
@@ -412,7 +412,7 @@ impl Switch<'_> {
         let stale = before.stale_tasks(self.direction);
         for service in &before.socket_users.services {
             let own = stale.iter().filter(|task| task.service_id == service.id);
-            let ids = Vec::from_iter(own.map(|task| task.id.as_str()));
+            let ids: Vec<_> = own.map(|task| task.id.as_str()).collect();
             if ids.is_empty() {
                 continue;
             }
@@ -534,7 +534,7 @@ impl Switch<'_> {
                 "This host is ready. Now run `swarmctl migrate` on {awaited}."
             )),
             Direction::ToEngines if awaited.is_empty() => {
-                let hosts = Vec::from_iter(observation.paired_hosts().map(node_display_name));
+                let hosts: Vec<_> = observation.paired_hosts().map(node_display_name).collect();
                 let stale = sanitize(&observation.host.stale_containers.join(", "));
                 let exception = if stale.is_empty() {
                     String::new()
@@ -587,7 +587,7 @@ fn describe_alias(ip: IpAddr) -> String {
 
 /// Returns the lines of a plan, with the backup and the work on other hosts.
 fn describe(plan: &Plan) -> Vec<String> {
-    let mut lines = Vec::from_iter(plan.actions.iter().map(Action::to_string));
+    let mut lines: Vec<_> = plan.actions.iter().map(Action::to_string).collect();
     if let Some(position) = plan.actions.iter().position(is_cluster_step) {
         lines.insert(position, BACKUP.to_owned());
     }

@@ -164,23 +164,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let service = roll_back(context, &service).await?;
             report_and_wait(context, &[service], &wait).await
         }
-        Command::Run { service, wait } => {
-            let job = resolve::service(context, &service).await?;
-            ensure!(
-                is_job(&job),
-                "service {service} is not a job; restart it with `swarmctl service update --force \
-                 {service}`"
-            );
-
-            // A forced update starts a new run of the job.
-            let force = async |_: &mut Context, spec: &mut ServiceSpec| {
-                let task = spec.task.get_or_insert_default();
-                task.force_update = task.force_update.wrapping_add(1);
-                Ok(())
-            };
-            let job = update_spec(context, &job.id, force).await?;
-            report_and_wait(context, &[job], &wait).await
-        }
+        Command::Run { service, wait } => run_job(context, &service, &wait).await,
         Command::Scale { targets, wait } => scale(context, &targets, &wait).await,
         Command::Logs(args) => logs::run(context, args).await,
         Command::Ls(args) => list::run(context, &args).await,
@@ -191,19 +175,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             }
             task::list(context, resolve::service_filter(ids), list).await
         }
-        Command::Inspect(args) => {
-            let mut documents = Vec::new();
-            for reference in &args.references {
-                let stored = resolve::service(context, reference).await?;
-                let mut with_defaults = stored.clone();
-                defaults::fill_service_spec(with_defaults.spec.get_or_insert_default());
-                if args.pretty {
-                    with_defaults.previous_spec = None;
-                }
-                documents.push(args.document(&stored, &with_defaults)?);
-            }
-            args.print(context, &documents)
-        }
+        Command::Inspect(args) => inspect_services(context, &args).await,
         Command::Explain { service } => crate::explain::service(context, &service).await,
         Command::Updates { service } => updates::list(context, &service).await,
         Command::Rebalance(args) => rebalance::run(context, &args).await,
@@ -211,21 +183,61 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             services,
             wait,
             wait_timeout,
-        } => {
-            for name in services {
-                let id = resolve::service(context, &name).await?.id;
-                let request = RemoveServiceRequest {
-                    service_id: id.clone(),
-                };
-                context.control.remove_service(request).await?;
-                print_line(&id)?;
-                if wait {
-                    wait::until_tasks_deleted(context, &id, wait_timeout).await?;
-                }
-            }
-            Ok(())
+        } => remove_services(context, services, wait, wait_timeout).await,
+    }
+}
+
+async fn run_job(context: &mut Context, service: &str, wait: &WaitOptions) -> anyhow::Result<()> {
+    let job = resolve::service(context, service).await?;
+    ensure!(
+        is_job(&job),
+        "service {service} is not a job; restart it with `swarmctl service update --force \
+         {service}`"
+    );
+
+    // A forced update starts a new run of the job.
+    let force = async |_: &mut Context, spec: &mut ServiceSpec| {
+        let task = spec.task.get_or_insert_default();
+        task.force_update = task.force_update.wrapping_add(1);
+        Ok(())
+    };
+    let job = update_spec(context, &job.id, force).await?;
+    report_and_wait(context, &[job], wait).await
+}
+
+async fn inspect_services(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()> {
+    let mut documents = Vec::new();
+    for reference in &args.references {
+        let stored = resolve::service(context, reference).await?;
+        let mut with_defaults = stored.clone();
+        defaults::fill_service_spec(with_defaults.spec.get_or_insert_default());
+        if args.pretty {
+            with_defaults.previous_spec = None;
+        }
+        documents.push(args.document(&stored, &with_defaults)?);
+    }
+    args.print(context, &documents)
+}
+
+async fn remove_services(
+    context: &mut Context,
+    services: Vec<String>,
+    wait: bool,
+    wait_timeout: Duration,
+) -> anyhow::Result<()> {
+    for name in services {
+        let id = resolve::service(context, &name).await?.id;
+        let request = RemoveServiceRequest {
+            service_id: id.clone(),
+        };
+        context.control.remove_service(request).await?;
+        print_line(&id)?;
+
+        if wait {
+            wait::until_tasks_deleted(context, &id, wait_timeout).await?;
         }
     }
+    Ok(())
 }
 
 /// Applies `edit` to the service's spec and sends it, starting over after a version conflict.

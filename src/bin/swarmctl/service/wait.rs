@@ -121,26 +121,18 @@ impl WaitOptions {
                 return Ok(());
             }
 
-            // Decide whether to give up. Without an explicit timeout, a blocked service fails
-            // early.
-            let timed_out = match (self.wait_timeout, phase) {
-                (None, Phase::Blocked) => unchanged_for >= BLOCKED_TIMEOUT,
-                (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),
-            };
-            let outcome = match phase {
-                _ if is_crash_loop => "and one keeps exiting".into(),
-                Phase::Abandoned if unchanged_for >= ABANDONED_TIMEOUT => {
-                    "and no more will start".into()
-                }
-                _ if timed_out => format!(
-                    "after {} s; the manager keeps trying",
-                    started.elapsed().as_secs()
-                ),
-                _ => {
-                    // Sleep at least as long as the poll took, to limit the load on the leader.
-                    tokio::time::sleep(POLL_INTERVAL.max(polled_at.elapsed())).await;
-                    continue;
-                }
+            // Give up, or else poll again.
+            let outcome = if is_crash_loop {
+                "and one keeps exiting".to_owned()
+            } else if phase == Phase::Abandoned && unchanged_for >= ABANDONED_TIMEOUT {
+                "and no more will start".to_owned()
+            } else if self.has_timed_out(phase, started, unchanged_for) {
+                let seconds = started.elapsed().as_secs();
+                format!("after {seconds} s; the manager keeps trying")
+            } else {
+                // Sleep at least as long as the poll took, to limit the load on the leader.
+                tokio::time::sleep(POLL_INTERVAL.max(polled_at.elapsed())).await;
+                continue;
             };
 
             let separator = if detail.is_empty() { "" } else { ": " };
@@ -148,6 +140,15 @@ impl WaitOptions {
                 "{done} of {total} tasks are {goal} {outcome}{separator}{detail}; see `swarmctl \
                  service explain {name}`"
             );
+        }
+    }
+
+    /// Returns true if the wait has lasted too long. Without an explicit timeout, a blocked service
+    /// fails early.
+    fn has_timed_out(&self, phase: Phase, started: Instant, unchanged_for: Duration) -> bool {
+        match (self.wait_timeout, phase) {
+            (None, Phase::Blocked) => unchanged_for >= BLOCKED_TIMEOUT,
+            (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),
         }
     }
 
