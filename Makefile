@@ -75,10 +75,14 @@ demo: deps
 check: deps
 	$(CARGO) check $(DEV) $(ALL_TARGETS)
 
-# Compiling the library and its unit tests at once would need more than 8 GB, so they take turns.
+# Some tests wait for a timer or the disk, so two more run at once than there are cores.
+TEST_THREADS = $(or $(RUST_TEST_THREADS),$(shell expr $$(nproc) + 2))
+
+# Compiling the library and its unit tests at once would need more than 8 GB. The first line
+# therefore builds only the library, the programs and the smallest test program.
 test: deps-test
-	$(CARGO) test $(DEV) --no-run --bins --test smoke --test store --test wire
-	$(CARGO) test $(DEV) --no-fail-fast -- --quiet
+	$(CARGO) test $(DEV) --no-run --test wire
+	$(CARGO) test $(DEV) --no-fail-fast -- --quiet --test-threads $(TEST_THREADS)
 
 test-integration: deps-integration
 	$(CARGO) test $(DEV) --no-run --test '*'

@@ -73,37 +73,6 @@ fn offline_backup_includes_unapplied_entries() {
 }
 
 #[test]
-fn slow_restore_prints_progress_without_a_terminal() {
-    let temp = tempfile::tempdir().expect("create temp dir");
-    let [dir, backups, moved_file, target] =
-        ["state", "backups", "aside", "restored"].map(|name| temp.path().join(name));
-    create_stopped_manager(&dir, None);
-    let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
-    assert!(output.status.success(), "{}", output_text(&output));
-    let backup = only_backup_in(&backups);
-
-    // Replace one file with a FIFO, so that the first read of it takes 5 s. That is the interval
-    // between progress lines.
-    let slow_file = backup.join("raft/db/ACTIVE");
-    let content = fs::read(&slow_file).expect("read the file");
-    fs::rename(&slow_file, &moved_file).expect("move the file aside");
-    mkfifoat(CWD, &slow_file, Mode::RWXU).expect("create a FIFO");
-    std::thread::spawn(move || {
-        // Blocks until the restore opens the other end.
-        let mut fifo = File::create(&slow_file).expect("open the FIFO");
-        fs::rename(&moved_file, &slow_file).expect("move the file back");
-        std::thread::sleep(Duration::from_secs(5));
-        fifo.write_all(&content).expect("write to the FIFO");
-    });
-
-    let restored = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
-    let text = output_text(&restored);
-    assert!(restored.status.success(), "{text}");
-    let is_progress = |line: &str| line.starts_with("verifying: ") && line.contains("B of ");
-    assert!(text.lines().any(is_progress), "{text}");
-}
-
-#[test]
 fn backup_into_state_directory_is_rejected() {
     let temp = tempfile::tempdir().expect("create temp dir");
     let dir = temp.path().join("state");
@@ -220,4 +189,40 @@ fn copy_of_a_state_directory_is_restored_unless_it_lacks_a_file() {
     let output = swarm_db(&["get", path_text(&target), "service", &service_name(7)]);
     assert!(output.status.success(), "{}", output_text(&output));
     assert!(read_files(&dir) == before, "the directory was modified");
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn slow_restore_prints_progress_without_a_terminal() {
+        let temp = tempfile::tempdir().expect("create temp dir");
+        let [dir, backups, moved_file, target] =
+            ["state", "backups", "aside", "restored"].map(|name| temp.path().join(name));
+        create_stopped_manager(&dir, None);
+        let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
+        assert!(output.status.success(), "{}", output_text(&output));
+        let backup = only_backup_in(&backups);
+
+        // Replace one file with a FIFO, so that the first read of it takes 5 s. That is the interval
+        // between progress lines.
+        let slow_file = backup.join("raft/db/ACTIVE");
+        let content = fs::read(&slow_file).expect("read the file");
+        fs::rename(&slow_file, &moved_file).expect("move the file aside");
+        mkfifoat(CWD, &slow_file, Mode::RWXU).expect("create a FIFO");
+        std::thread::spawn(move || {
+            // Blocks until the restore opens the other end.
+            let mut fifo = File::create(&slow_file).expect("open the FIFO");
+            fs::rename(&moved_file, &slow_file).expect("move the file back");
+            std::thread::sleep(Duration::from_secs(5));
+            fifo.write_all(&content).expect("write to the FIFO");
+        });
+
+        let restored = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
+        let text = output_text(&restored);
+        assert!(restored.status.success(), "{text}");
+        let is_progress = |line: &str| line.starts_with("verifying: ") && line.contains("B of ");
+        assert!(text.lines().any(is_progress), "{text}");
+    }
 }

@@ -747,27 +747,6 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
 }
 
 #[tokio::test]
-async fn nodes_show_current_tasks_and_the_detail_puts_them_before_failures() {
-    let test_store = store_with_service().await;
-    let store = test_store.store();
-    add_task(&store, TaskState::Failed, 1).await;
-    assert!(store.view(page::count_tasks_by_node).unwrap().is_empty());
-    for _ in 0..100 {
-        add_task(&store, TaskState::Running, 2).await;
-    }
-    let detail = |id: &str| store.view(|view| page::service::detail(view, id)).unwrap();
-    let web = detail("web");
-    assert_eq!(web["tasks"][0]["state"], "running");
-    assert_eq!(
-        web["tasks"][50]["error"],
-        "error hidden; see `docker service ps --no-trunc`"
-    );
-    assert_eq!(web["tasks"].as_array().unwrap().len(), 51);
-    assert_eq!(web["total"], 101);
-    assert!(detail("missing").is_null());
-}
-
-#[tokio::test]
 async fn page_shows_a_service_without_a_task_as_down_and_a_job_with_its_runs() {
     let test_store = store_with_service().await;
     let store = test_store.store();
@@ -969,4 +948,30 @@ fn former_manager_is_told_to_rejoin() {
     // A manager without a leader, such as a fenced one, can remove no node.
     facts.local.status.leader_raft_id = 0;
     assert_eq!(checks::evaluate(&facts), []);
+}
+
+mod integration {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "heavy: make test-integration"]
+    async fn nodes_show_current_tasks_and_the_detail_puts_them_before_failures() {
+        let test_store = store_with_service().await;
+        let store = test_store.store();
+        add_task(&store, TaskState::Failed, 1).await;
+        assert!(store.view(page::count_tasks_by_node).unwrap().is_empty());
+        for _ in 0..100 {
+            add_task(&store, TaskState::Running, 2).await;
+        }
+        let detail = |id: &str| store.view(|view| page::service::detail(view, id)).unwrap();
+        let web = detail("web");
+        assert_eq!(web["tasks"][0]["state"], "running");
+        assert_eq!(
+            web["tasks"][50]["error"],
+            "error hidden; see `docker service ps --no-trunc`"
+        );
+        assert_eq!(web["tasks"].as_array().unwrap().len(), 51);
+        assert_eq!(web["total"], 101);
+        assert!(detail("missing").is_null());
+    }
 }

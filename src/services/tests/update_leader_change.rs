@@ -142,18 +142,6 @@ impl Scenario {
 }
 
 #[test]
-fn stop_first_update_stays_within_limits() {
-    Scenario {
-        order: UpdateOrder::StopFirst,
-        image: "v2",
-        limits: Limits { down: 1, extra: 0 },
-        final_state: UpdateState::Completed,
-        final_image: "v2",
-    }
-    .run_with_leader_change_at_every_step();
-}
-
-#[test]
 fn start_first_rollback_stays_within_limits() {
     Scenario {
         order: UpdateOrder::StartFirst,
@@ -293,6 +281,19 @@ mod integration {
             limits: Limits { down: 1, extra: 0 },
             final_state: UpdateState::RollbackCompleted,
             final_image: "v1",
+        }
+        .run_with_leader_change_at_every_step();
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn stop_first_update_stays_within_limits() {
+        Scenario {
+            order: UpdateOrder::StopFirst,
+            image: "v2",
+            limits: Limits { down: 1, extra: 0 },
+            final_state: UpdateState::Completed,
+            final_image: "v2",
         }
         .run_with_leader_change_at_every_step();
     }

@@ -253,16 +253,6 @@ fn each_file_flipped() {
 }
 
 #[test]
-fn each_file_halved() {
-    check_each_file(3, Damage::Halve);
-}
-
-#[test]
-fn each_file_deleted() {
-    check_each_file(3, Damage::Delete);
-}
-
-#[test]
 fn each_file_flipped_before_the_first_flush() {
     check_each_file(1, Damage::Flip);
 }
@@ -307,4 +297,20 @@ fn inspection_reads_past_damage_and_names_the_file() {
     });
     scan.unwrap();
     assert!(ids.iter().eq(expected.keys()));
+}
+
+mod integration {
+    use super::*;
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn each_file_halved() {
+        check_each_file(3, Damage::Halve);
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn each_file_deleted() {
+        check_each_file(3, Damage::Delete);
+    }
 }
