@@ -197,7 +197,6 @@ impl Manager {
         })
     }
 
-    /// Starts monitoring, notifications and the maintenance of the database.
     fn spawn_slow_tasks(
         slow_tasks: &mut TaskSet,
         monitoring: Listeners,

@@ -106,7 +106,8 @@ impl Shortage {
         let Some(limit) = limit(service) else {
             return Ok(None);
         };
-        // With a new endpoint mode, no new task can start until all old ones have stopped.
+        // Waive the budget if the endpoint mode changes: no new task can start until all old ones
+        // have stopped.
         if changes_resolution_mode(service) {
             return Ok(None);
         }

@@ -46,10 +46,12 @@ pub(crate) fn open(
         Ok((applied, db)) if manifest.is_none() && applied.index >= logged.index => {
             return Ok((Arc::new(db), Condition::Intact));
         }
+        // The tables are sound, but the manifest is damaged or the database is behind the log.
         Ok(_) => false,
         Err(error) if error.kind() != FailureKind::Corruption => return Err(error.into()),
         Err(error) => {
             faults.push(error.to_string());
+            // Unless a damaged manifest explains the error, a file may be missing.
             manifest.is_none()
         }
     };

@@ -438,7 +438,7 @@ fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
 }
 
 /// Deletes the rows that `queries` select, last to first, and returns their number. `note` runs in
-/// the transaction of the first deletion, so no row is deleted unless its write commits too.
+/// the transaction of the first deletion, so no row is deleted unless what `note` writes commits.
 async fn erase_rows(
     store: &Store,
     queries: Vec<Query<HistoryRecord>>,

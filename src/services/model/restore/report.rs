@@ -70,7 +70,8 @@ impl RestoreReport {
         Ok(report)
     }
 
-    /// Builds the full report on a restore. While the cluster is paused, that scans all tasks.
+    /// Builds the full report on a restore. While the cluster is paused, that reads every service
+    /// and the tasks of every node that has reported.
     pub(crate) fn read(view: &ReadTx) -> Result<RestoreReport, StoreError> {
         let homes = Homes::read(view)?;
         let mut report = RestoreReport::read_nodes(view, &homes)?;

@@ -25,7 +25,8 @@ pub(crate) struct EarlierReplicas {
 }
 
 impl EarlierReplicas {
-    /// Reads all tasks of a service. Returns `None` if no serving task has an earlier spec.
+    /// Reads all tasks of a service. Returns `None` for a job, or if no serving task has an earlier
+    /// spec.
     pub(crate) fn read(
         source: &impl Source,
         service: &Service,

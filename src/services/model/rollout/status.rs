@@ -81,6 +81,7 @@ impl StatusChange {
         before: &Service,
         now: Timestamp,
     ) -> Result<Option<Service>, StoreError> {
+        // A pending update can only begin, and a paused one can only complete.
         let phase = Phase::of(before);
         let applies = match self {
             StatusChange::Begin => phase == Phase::Pending,
@@ -94,6 +95,8 @@ impl StatusChange {
         let rolling_back = phase.is_unfinished_rollback();
         let mut service = before.clone();
         let status = service.update_status.get_or_insert_default();
+
+        // Every kind of pause sets the same state, which depends on whether this is a rollback.
         let (paused_state, paused) = if rolling_back {
             (UpdateState::RollbackPaused, "rollback paused")
         } else {

@@ -248,6 +248,9 @@ fn last_good(
     if slot.iter().any(|task| has_tried_later_spec(service, task)) {
         return Ok(None);
     }
+
+    // Under a disruption budget, a spec that only other replicas have tried can still count as
+    // untried for a replica that the update has not reached.
     let state = stored::revision_state(source, service)?;
     let is_untried = state == RevisionState::Untried
         || (state == RevisionState::Tried && awaits_turn(service, old));

@@ -180,6 +180,8 @@ impl RestartHistory {
         self.services.remove(service_id);
     }
 
+    /// Counts a restart of a replica. `order` is the creation sort key of the new task, and
+    /// `version` is its spec version or job run. A change of `version` resets the count.
     fn add_restart(
         &mut self,
         key: SlotKey,

@@ -149,7 +149,7 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
     })?;
 
     // Also count the volumes of tasks that wait to start. That finds the user of a per-replica
-    // volume even after its service has been renamed.
+    // volume even after its service has been deployed again under another name.
     let is_waiting =
         |desired: i32, observed: i32| desired <= task::COMPLETE && observed <= task::READY;
     view.each_task_in_states(is_waiting, |task| {

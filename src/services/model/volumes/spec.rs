@@ -337,8 +337,9 @@ pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
 }
 
 /// Returns true if the template `old` writes to a volume or a host directory that `new` does not
-/// write to. Another directory at the same target does not count, since its path may be mistyped.
-/// Nor does a cluster volume, whose writers the scheduler limits.
+/// write to. A stop-first update then stops the old task at once. A bind mount that only changes
+/// its host path is exempt, so that a mistyped path causes no outage. So is a cluster volume, whose
+/// writers the scheduler limits.
 pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
     data_mounts(old).any(|own| match own.r#type() {
         MountType::Volume => data_mounts(new).all(|mount| mount.source != own.source),

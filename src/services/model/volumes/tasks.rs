@@ -23,9 +23,9 @@ use crate::services::model::facts::TaskFacts;
 use crate::services::model::workload::{Phase, monitor_period};
 use crate::storage::{By, Source, StoreError, Tx};
 
-/// Number of data locations at which a volume's record counts as full. Another service is then
-/// added only if its node would be recorded nowhere else. Otherwise the record of a volume that
-/// every service mounts would outgrow a raft log entry.
+/// Number of data locations at which a volume's record counts as full, so that a volume that every
+/// service mounts does not outgrow a raft log entry. A full record accepts another service only for
+/// a stateful replica, and only if it is the smallest record among that replica's volumes.
 const CROWDED_COPIES: usize = 32;
 
 /// The beginning of an Engine's error for a container whose process it could not create.
@@ -443,7 +443,8 @@ fn writer(task: &Task) -> Option<Replica> {
     Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
 }
 
-/// The event for which a task's node is recorded: the task is told to start, or is found running.
+/// The occasion on which a task's node is recorded: the task is being told to start (`Start`), or
+/// was told so earlier and has not ended (`Running`).
 #[derive(Clone, Copy)]
 enum Use {
     Start { is_pinned: bool },

@@ -478,6 +478,8 @@ impl ActiveTerm {
         // already passed.
         let is_suspect = |registry: &Registry| {
             let now = Instant::now();
+            // The Engine is silent if it is in its extra grace period, or has never called this
+            // leader.
             let since = if registry.is_overdue(engine_id) {
                 Since::Overdue(now)
             } else if registry.is_absent(engine_id) {
@@ -485,6 +487,8 @@ impl ActiveTerm {
             } else {
                 return false;
             };
+
+            // A dead host gets an earlier deadline. Assume one, and see whether that has passed.
             let if_dead = NodeFacts {
                 is_host_dead: true,
                 ..self.facts(registry, engine_id, since)

@@ -255,7 +255,7 @@ struct NodeSpecUpdate {
 }
 
 impl NodeSpecUpdate {
-    /// Stores `spec`, and returns the updated node.
+    /// Stores `spec`. If a pair is shown as one node, the requested role goes to its swarmd node.
     fn apply(&self, tx: &mut Tx, mut spec: NodeSpec) -> ControlResult<Arc<Node>> {
         let mut node = fetch::<Node>(tx, &self.node_id)?;
         pair::preserve_record(&node, &mut spec);

@@ -137,6 +137,9 @@ pub(crate) fn update(
     let version = expected_version(&service, change.version);
     let before = tx.get::<Service>(&service.id)?.unwrap_or_default();
     let keeps_run = !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Stop;
+
+    // If the new spec drops a constraint that moved the service away from its data, that move may
+    // have to be undone.
     before_new_spec(tx, &service, new, time::now())?;
     if change.rollback {
         install_previous_spec(tx, &mut service, &before, &old, &change.spec)?;
