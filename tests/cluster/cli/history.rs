@@ -85,7 +85,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         VALUE_BASE64,
     );
 
-    let records = sh("db inspect removed/backup-*
+    let records = sh("db inspect --limit 0 removed/backup-*
         for name in $(db ls removed/backup-* history | awk 'NR > 1 {print $1}'); do
             db get removed/backup-* history $name
         done");
