@@ -246,7 +246,7 @@ async fn describe(repository: &Repository, reference: &ImageRef) -> Result<Value
     let id = id.map_or("latest", String::as_str);
     let bytes = repository.get("manifests", id).await?;
 
-    // Compute the digest from the bytes, so that the registry cannot pass off another manifest.
+    // Compute the digest from the bytes. If a SHA-256 digest was requested, the two must match.
     let digest = format!(
         "sha256:{}",
         HEXLOWER.encode(digest(&SHA256, &bytes).as_ref())

@@ -124,7 +124,7 @@ impl Manager {
         let proxy = Proxy::new(lookup.clone(), config.security.clone());
         let failure_rx = watch_failures(&config, &member, directory, started.fence, &mut tasks);
 
-        // Each listener has its own routes and health service.
+        // The control socket and the remote port each have their own routes and health service.
         let serving = |service| {
             let health = HealthService::with_liveness(services.admin.liveness.clone());
             health.set_serving(service, true);

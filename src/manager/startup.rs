@@ -454,7 +454,8 @@ async fn choose_mode(
         addrs.remove(&config.advertise.to_string());
     }
 
-    // Wait longer for answers if overlooking a live peer could split the cluster.
+    // Wait longer in a forced recovery or at a new address. Overlooking a slow peer could split the
+    // cluster, or let a cloned host run beside its original.
     let has_moved = matches!(data, RaftData::Intact(log) if log.new_address);
     let timeout = if request.is_none() && !has_moved {
         PROBE_TIMEOUT

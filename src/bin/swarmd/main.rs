@@ -135,7 +135,7 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     config.keys.handover = notify::key_handover(inherited.key_memory).map(Into::into);
 
-    // Raft gets its own runtime, so that a flood of requests cannot delay its heartbeats.
+    // Raft's messages get their own runtime, so that heartbeats do not queue behind requests.
     let runtime = runtime::build()?;
     let raft_runtime = runtime::build_for_raft()?;
     config.raft_runtime = Some(raft_runtime.handle().clone());

@@ -94,8 +94,8 @@ impl Proxy {
         let user = user.unwrap_or(HeaderValue::from_static("unknown"));
         request.headers_mut().insert(USER_HEADER, user);
 
-        // Forwarding consumes the request, so keep what is needed to repeat it if the manager is
-        // lost meanwhile.
+        // Forwarding consumes the request, so keep what is needed to repeat a read if the manager
+        // is lost meanwhile.
         let method = request.method().clone();
         let uri = request.uri().to_string();
         let credential = request.headers().get(AUTH_HEADER).cloned();

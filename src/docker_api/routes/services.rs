@@ -96,7 +96,8 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
         }
     };
 
-    // Complete the client's spec from the stored one, since an update replaces the whole spec.
+    // An update replaces the whole spec, so keep the stored fields that the client's API version
+    // cannot express.
     let mut spec = read_spec(&client, call).await?;
     let service = client.owned(client.service(reference).await?)?;
     let auth = registry_auth(call, &service)?;

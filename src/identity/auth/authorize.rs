@@ -164,8 +164,8 @@ impl Authorizer {
             .check_direct(&[Role::Manager], connection)
             .map_err(|inner| unauthorized("forwarder", inner))?;
 
-        // The forwarder only vouches for who called. That caller must pass the same checks as a
-        // direct one.
+        // The forwarder only vouches for who called. That caller must still have an allowed role,
+        // belong to this cluster, and not have been removed.
         if origin.node_id.is_empty() || origin.organization.is_empty() || origin.units.is_empty() {
             return Err(denied("missing information in forwarded request"));
         }

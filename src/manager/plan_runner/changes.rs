@@ -174,8 +174,8 @@ fn settings(view: &ReadTx, spec: &ServiceSpec, part: SpecPart) -> Result<Setting
         settings.insert((name, None), value.to_owned());
     };
 
-    // Flatten the part into named values. Ports, networks and constraints are wholly in the name,
-    // so they show as added or removed, never as changed.
+    // Flatten the part into named values. A port, for example, is wholly in the name, so it shows
+    // as added or removed, never as changed.
     match part {
         SpecPart::Command => {
             let words = [container.command.as_slice(), container.args.as_slice()].concat();

@@ -653,8 +653,8 @@ impl Daemon {
             let _ = reply.send(Ok(Outcome::default()));
         }
 
-        // An existing node keeps its data, a failed recovery returns to the previous configuration,
-        // and a new node is erased.
+        // An existing node keeps its data, and a failed recovery returns to the previous
+        // configuration. A new node is erased, unless it may have joined the raft group.
         let awaits_recovery = failure.awaits_recovery;
         let is_recovery = matches!(on_failure, OnFailure::Resume(_));
         let next = match on_failure {
@@ -768,7 +768,6 @@ impl Daemon {
             reason = commands => reason,
         };
 
-        // Stop the node. The reason determines the next phase.
         self.set_state(NodeState::Pending);
         match reason {
             StopReason::Shutdown => {

@@ -498,7 +498,8 @@ impl Pairing {
                 return Ok(None);
             }
 
-            // Make the Engine leave only if it is sure to get a new certificate.
+            // Make the Engine leave only if it has a token with which to rejoin, and the root CA
+            // key is not known to be locked.
             let Some(token) = token? else {
                 return Ok(None);
             };

@@ -174,7 +174,8 @@ impl Members {
             ..member
         };
 
-        // Add a voter, add a learner, or promote a learner. Changes that fit no case are ignored.
+        // Add a voter or a learner, promote a learner, or update an address. Changes that fit no
+        // case are ignored.
         let is_reconfigured = match (self.members.get(&raft_id), kind) {
             (None, ChangeKind::Add) => true,
             (None, ChangeKind::AddLearner) => self.learners.insert(raft_id),

@@ -345,7 +345,8 @@ impl<L: LogStore> Node<L> {
             self.campaign_if_allowed(now)?;
         }
 
-        // Run the periodic work. A sole leader with nothing left to apply counts as idle.
+        // Run the periodic work. A sole leader with no requests and nothing left to apply counts as
+        // idle.
         self.poll_transfer(now);
         if polled {
             self.on_poll(now)?;

@@ -127,7 +127,6 @@ impl Sender<'_> {
         let deadline = Instant::now() + RESUME_TIMEOUT;
         let mut interrupted = false;
         loop {
-            // Before each attempt, check that the snapshot is still wanted.
             let member = self.shared.member.get().filter(|member| {
                 member.is_running()
                     && member.status().term == self.term

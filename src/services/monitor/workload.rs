@@ -357,8 +357,8 @@ fn service_facts(
     let revoked = revoked_secret(view, service.previous_spec().task(), service.spec())?;
     facts.revoked_secret = revoked.map(str::to_owned);
 
-    // The detailed scan reads every task, so run it only if the counts or a rollout suggest
-    // trouble.
+    // The detailed scan reads every task. Unless all services are to be scanned, run it only during
+    // a rollout, or if tasks are starting or have exited.
     let starting_or_exited = counts.sum(|desired, state| match state {
         FAILED | REJECTED => true,
         COMPLETE => !is_job,

@@ -194,7 +194,6 @@ pub async fn serve(
         tasks.spawn_on(serve_connection, &accepted.runtime);
     }
 
-    // Stop accepting, and wait for the open connections to drain.
     drop(incoming);
     tasks.close();
     tasks.wait().await;

@@ -346,7 +346,6 @@ impl Sealer {
         sealed.extend_from_slice(header);
         let aad = associated_data(context, &sealed);
 
-        // Append the nonce and the body, encrypt the body in place, and end with the tag.
         sealed.extend_from_slice(&nonce);
         let body_start = sealed.len();
         sealed.extend_from_slice(stored);

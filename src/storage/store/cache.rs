@@ -163,7 +163,6 @@ impl ObjectCache {
             shard.bytes -= old.bytes;
         }
 
-        // Evict the least recently used entries until the shard fits.
         while shard.bytes > self.shard_bytes_max
             && let Some((_, old)) = shard.entries.pop_lru()
         {

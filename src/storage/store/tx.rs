@@ -207,8 +207,8 @@ impl Tx {
         let mut object = Arc::new(object);
         let old = self.check_update(&T::into_any(object.clone()))?;
 
-        // A new write must be based on the stored version, and gets the next one. A replayed write
-        // already carries its metadata.
+        // A proposed write must be based on the stored version, and gets the transaction's version.
+        // A replayed write already carries its metadata.
         if let Mode::Propose(Some(Stamp { version, now, .. })) = self.mode {
             let old_meta = old.meta().copied().unwrap_or_default();
             let stored = old_meta.version.unwrap_or_default().index;

@@ -98,7 +98,6 @@ pub(in crate::storage) fn diff_table(
             }
         }
 
-        // Advance only the sides whose row was taken.
         if old_row.is_some() {
             old = next_row(first, &mut old_rows)?;
         }

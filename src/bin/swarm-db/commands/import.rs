@@ -138,7 +138,7 @@ fn import(args: &Args) -> anyhow::Result<Summary> {
         context()
     );
 
-    // A dry run converts into a temporary directory, and so finds the same faults.
+    // A dry run converts into a temporary directory, and so finds the same faults in the data.
     let mode = if args.takeover {
         Mode::Takeover(args.advertise_addr)
     } else {
@@ -320,7 +320,6 @@ fn print_text(out: &mut impl Write, args: &Args, summary: &Summary) -> io::Resul
         return writeln!(out, "Dry run: nothing was written to {dir}.");
     }
 
-    // Print the operator's next steps.
     let flag = if args.in_place {
         " --allow-engine-managers"
     } else {

@@ -284,8 +284,8 @@ impl Converter {
             }
             log.append(&batch, None)?;
 
-            // Apply each batch twice: to the expected digests, and to the store that is later
-            // compared with them.
+            // With a store, apply each batch twice: to the expected digests, and to the store that
+            // is later compared with them.
             if let Some(store) = store {
                 batch.retain(|entry| entry.entry_type == EntryType::EntryNormal);
                 for entry in batch {

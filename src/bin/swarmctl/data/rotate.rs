@@ -119,8 +119,8 @@ async fn switch_services(
     });
     services.sort_by(|a, b| service_name(a).cmp(service_name(b)));
 
-    // Update one service at a time, and stop at the first failure, so that a bad value breaks only
-    // one.
+    // Update one service at a time, and stop at the first failure, to limit the damage from a bad
+    // value.
     let wait = WaitOptions::with_timeout(wait_timeout);
     let count = services.len();
     for (index, service) in services.iter().enumerate() {

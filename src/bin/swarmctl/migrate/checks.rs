@@ -279,7 +279,6 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
          docs/reference/volumes.md before it moves again.",
     );
 
-    // Small groups have risks of their own.
     let managers = node_names(state, is_manager);
     let encryption = inventory.cluster.spec().encryption_config();
     if encryption.auto_lock_managers && managers.len() == 1 {

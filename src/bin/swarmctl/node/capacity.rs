@@ -50,7 +50,6 @@ fn usage_line(
         show(reserved)
     );
 
-    // Name the tasks with the largest reservations.
     let largest = reserving_tasks.iter().take(TASKS_SHOWN);
     let largest = largest.map(|(value, task)| {
         let value = show(i128::from(*value));

@@ -122,7 +122,8 @@ impl Drain<'_> {
             return Ok(response);
         }
 
-        // The request above was only a dry run. Show the plan, and ask unless it is free of doubt.
+        // The request above was only a dry run. Ask for confirmation if the plan fails or cannot be
+        // made, or if a replica cannot move.
         match plan::preview_drain(self.context, self.to_request(/* dry_run */ false)).await {
             Ok(report) => {
                 if report.fails {
@@ -246,7 +247,6 @@ impl Drain<'_> {
         };
         progress.finish();
 
-        // Fail after a timeout, if the drain was called off, or if it has ended without success.
         let name = &self.name;
         let message = sanitize(&status.message);
         ensure!(

@@ -76,7 +76,6 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
         seconds.unwrap_or(0) >= args.down_for.as_secs()
     };
 
-    // Select the others that have been down for long enough.
     nodes.retain(|node| !nodes_with_tasks.contains(&node.id));
     let mut rows = Vec::new();
     for node in &nodes {

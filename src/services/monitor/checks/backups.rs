@@ -74,8 +74,8 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         checks.add(Kind::BackupStale, Warning, name, message, fix.clone());
     }
 
-    // Allow two intervals before a backup counts as overdue. If there has been none, count from the
-    // manager's start.
+    // A backup is overdue after two intervals, but no sooner than after ten minutes. If there has
+    // been none, count from the manager's start.
     let interval = backups.interval_seconds as i64;
     let age = manager
         .backup_age_secs()

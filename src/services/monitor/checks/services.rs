@@ -206,7 +206,7 @@ fn check_dependencies(checks: &mut Checks<'_>, service: &ServiceFacts) {
 
 fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
     for (count, wait) in service.overdue_waits() {
-        // Each cause has its own kind of finding. If a node does not accept its task, the finding
+        // The cause determines the kind of finding. If a node does not accept its task, the finding
         // is about that node.
         let mut subject = service.name().to_owned();
         let kind = match &wait.cause {
@@ -300,7 +300,7 @@ fn check_rollout(checks: &mut Checks<'_>, service: &ServiceFacts) {
         fix.push(remedy);
     }
 
-    // Attach the error that has paused the rollout.
+    // For a paused rollout, attach the error of the release command or of the last task to exit.
     let finding = checks.add(Kind::UpdateBlocked, Warning, name, message, fix);
     if has_command_failed {
         // A command that never started, as with a mistyped image, has no log.

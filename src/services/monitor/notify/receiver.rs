@@ -85,7 +85,7 @@ impl Webhook {
             .body(message.to_owned());
         let response = request.send().await.map_err(reqwest::Error::without_url)?;
 
-        // A client error would recur on every retry, so it gets an error type of its own.
+        // Most client errors would recur on a retry, so they get an error type of their own.
         let status = response.status();
         let asks_for_retry = matches!(
             status,

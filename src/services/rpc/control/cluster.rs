@@ -101,8 +101,8 @@ impl ControlService {
         // Fail early if the stored root is invalid.
         load_root_ca(&current)?;
 
-        // Plan a new root only if the client has seen the current spec. A stale request fails
-        // the version check below anyway.
+        // Plan a new root only if the client has seen the current spec. A stale request fails the
+        // version check in `apply` anyway.
         let new_root = if has_read_spec && !update.abort {
             change::plan_root_change(&current, update.spec.ca_config(), &self.security).await?
         } else {

@@ -396,7 +396,8 @@ impl ControlService {
             validate::disk::check(tx, &changes)?;
             validate::managers::check(tx, &changes, &*self.members)?;
 
-            // Write the history in the same transaction, so that it cannot disagree with the state.
+            // Write the records and the history in the same transaction as the changes that they
+            // describe.
             access::record_volumes_with_options(tx, &changes)?;
             if self.is_recording(tx)? {
                 record(tx, &self.author(), &changes)?;

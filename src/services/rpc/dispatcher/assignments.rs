@@ -961,7 +961,8 @@ fn tasks_to_assign(
             return;
         }
 
-        // Evict during the scan, so that memory stays bounded however many stopped tasks there are.
+        // Evict during the scan, so that the stopped tasks are not all in memory at once. Those
+        // that the agent already has are kept.
         stopped_bytes += task.encoded_len();
         stopped_by_age.insert(
             (task.meta().version().index, task.id.clone()),

@@ -436,7 +436,7 @@ impl ActiveTerm {
             }
         }
 
-        // Wait for the commit, so that no node has a session while the store shows it as down.
+        // Wait for the commit, so that the node is stored as ready before it gets its session.
         let written = self.writer.update_node_with_ack(node_id, update);
         let Some(Ok(written)) = self.cancel.run_until_cancelled(written).await else {
             return Err(DispatcherError::Stopped);
@@ -479,7 +479,7 @@ impl ActiveTerm {
             return Ok(());
         };
 
-        // A caller on the host of its paired manager is known to be the original.
+        // A caller on the host of its paired manager is taken to be the original.
         if registration.is_beside_manager {
             registry.confirm_original(node_id, host);
             return Ok(());

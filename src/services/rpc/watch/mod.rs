@@ -107,7 +107,6 @@ impl Watch for WatchService {
             tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
 
-        // Replay the changes since that version, and then follow new ones.
         let changes = self.store.watch_from(version, &interests).await;
         let watcher = Watcher {
             changes: changes.map_err(|error| to_status(error, version))?,

@@ -117,8 +117,8 @@ fn find_objection(
     let holders = state::holders(tx, volume)?;
     let mut kept = holders.iter().filter(|task| task::is_runnable(task));
 
-    // Releasing is safe once the node has unmounted the volume, or is down and keeps no task that
-    // uses it. A live node must be named explicitly, and must already be unmounting.
+    // A release is allowed once the node has unmounted the volume, or is down and keeps no task
+    // that uses it. Otherwise the node must be named explicitly, and must already be unmounting.
     Ok(match status.state() {
         State::PendingUnpublish => None,
         _ if task::is_down(&node) => kept.find(|task| task.node_id == *id).map(|task| {

@@ -242,7 +242,8 @@ impl Plan {
             }
         }
 
-        // Find the nodes that are only temporarily unavailable, and might take the rest.
+        // Find the nodes that are drained, down or reconnecting, and might take the rest if they
+        // returned.
         let mut reconnecting = Vec::new();
         let mut away = Vec::new();
         for other in view.find::<Node>(By::All)? {

@@ -138,8 +138,8 @@ impl admission::Nodes for ControlService {
             ..Removal::default()
         };
 
-        // Only a node that was created for this join may go. An older one was part of the cluster
-        // before, and stays.
+        // A node younger than `JOIN_TIME_MAX` is taken to have been created for this join. An older
+        // one may have been part of the cluster before, and stays.
         let remove_if_new = move |tx: &mut Tx| {
             let created = tx
                 .get::<Node>(node_id)?

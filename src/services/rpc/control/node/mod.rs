@@ -177,7 +177,6 @@ impl ControlService {
             });
             removed.await?;
 
-            // Orphan their remaining tasks in batches.
             for id in unfinished {
                 orphans::orphan_with_retries(&control.store, &id).await?;
             }

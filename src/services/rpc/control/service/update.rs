@@ -79,7 +79,8 @@ impl ControlService {
                 variables::check_new_places(new, stored_spec)?;
             }
 
-            // Claim the ports first, because a transaction cannot wait for that.
+            // Claim the ports before the transaction, because the port index may first have to load
+            // all services.
             let claim =
                 claim_ports(control.ports.clone(), &change.id, new.endpoint.as_ref()).await?;
             control

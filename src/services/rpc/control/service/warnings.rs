@@ -286,8 +286,8 @@ fn collect(
         }
     }
 
-    // Search for data on other nodes only if this write can separate a task from it, as a change of
-    // constraints or mounts can.
+    // Search for data on other nodes only after a change of constraints or mounts, or for a new
+    // service that has a single replica, is a job, or has constraints.
     let may_miss_data = match old.map(ServiceSpec::task) {
         Some(old) => {
             old.placement().constraints != replica.constraints
