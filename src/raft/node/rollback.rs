@@ -106,7 +106,8 @@ impl RollbackGuard {
         allowed
     }
 
-    /// Implements [`RollbackGuard::allows`] for a member whose log has not diverged.
+    /// Implements [`RollbackGuard::allows`] for a member whose log does not conflict with the
+    /// group's.
     fn check_lost_entries(&mut self, message: &Message, last_index: u64) -> bool {
         match message.get_msg_type() {
             // A heartbeat's commit index never exceeds what the follower acknowledged, so this

@@ -187,7 +187,8 @@ fn scan_file(file: &LogFile, applied: u64, result: &mut Scan) -> io::Result<()> 
         return Ok(());
     };
 
-    // Only an incomplete batch at the very end of a queue can be a torn write.
+    // A torn write can only be in a queue's last file. In the append queue, it must also be an
+    // incomplete batch with nothing readable after it.
     let location = file.at(offset);
     if !file.is_last() {
         result.report(Corruption { location, reason });

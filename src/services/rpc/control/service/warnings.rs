@@ -547,7 +547,8 @@ fn missed_data(
     Ok(texts)
 }
 
-/// Returns the replicas whose slots have data. If none has, the first slot stands for all.
+/// Returns up to `SLOTS_MAX` replicas whose slots have data. If none has, the first slot stands for
+/// all.
 fn replicas_to_examine(view: &ReadTx, service: &Service) -> Result<Vec<Replica>, StoreError> {
     let mut slots: Vec<u64> = stored::slots_with_data(view, service)?
         .into_keys()
