@@ -52,7 +52,8 @@ pub(crate) fn is_ineffective(source: &impl Source, service: &Service) -> Result<
 }
 
 /// Copies the budget of the `newer` spec to a `restored` spec that has none. If the deploy that
-/// adds the budget turns out bad, its rollback would otherwise stop all members at once.
+/// adds the budget turns out bad, its rollback would otherwise stop all members at once. A spec
+/// with more than [`REPLICAS_MAX`] replicas gets no budget.
 pub(crate) fn carry_over(restored: &mut ServiceSpec, newer: &ServiceSpec) {
     if let Some((label, value)) = newer
         .annotations()

@@ -1,8 +1,9 @@
 //! Bounds on the description and the task statuses that a node reports.
 //!
 //! Oversized reports are truncated, not rejected: a rejection ends the node's session, and its
-//! agent would send the same report in every new one. No control character is stored, because the
-//! Docker CLI prints these texts to terminals as they are.
+//! agent would send the same report in every new one. Control characters are removed, except for
+//! the white space in a certificate, because the Docker CLI prints these texts to terminals as they
+//! are.
 
 use prost::Message;
 

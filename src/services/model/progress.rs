@@ -42,8 +42,9 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Counts the tasks that run according to a restored backup, but that their nodes have not
-    /// confirmed. That is enough to compute running counts, and is empty except after a restore.
+    /// Counts the tasks that run according to a restored backup, but that are missing from their
+    /// nodes' reports. That is enough to compute running counts, and is empty except after a
+    /// restore.
     pub(crate) fn read_unreported(view: &ReadTx) -> Result<Nodes, StoreError> {
         let mut nodes = Nodes::default();
         for id in unreported_task_ids(view)? {
@@ -101,8 +102,8 @@ pub(crate) struct Progress {
     /// less than `slots`.
     pub desired: u64,
     /// Running tasks of any spec, including those that are stopping. A task on a down node keeps
-    /// its last reported state, but does not count. Nor does a task that its node has not confirmed
-    /// since a restore.
+    /// its last reported state, but does not count. Nor does a task that is missing from its node's
+    /// report during a restore.
     pub running: u64,
     /// Completed tasks of a job.
     pub completed: u64,
@@ -270,8 +271,8 @@ impl TaskScan {
     ) -> Result<TaskScan, StoreError> {
         let mut scan = TaskScan::default();
         view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
-            let is_old = task::time_in_state(task, now) >= stable_after;
-            scan.add(service, task, nodes.of_task(task), is_old, now);
+            let is_stable = task::time_in_state(task, now) >= stable_after;
+            scan.add(service, task, nodes.of_task(task), is_stable, now);
         })?;
         if progress.unfilled() > 0 || !Workload::of(service).goal.has_tasks() {
             scan.add_ended(view, service, nodes)?;
@@ -284,7 +285,7 @@ impl TaskScan {
         service: &Service,
         task: &Arc<Task>,
         node: Option<&Node>,
-        is_old: bool,
+        is_stable: bool,
         now: Timestamp,
     ) {
         let state = task::observed_state(task);
@@ -317,7 +318,7 @@ impl TaskScan {
         }
 
         self.updated += u64::from(is_running && Workload::of(service).hold.is_none());
-        self.is_unstable |= is_running && !is_old;
+        self.is_unstable |= is_running && !is_stable;
         if is_refused(task) {
             self.blocked.get_or_insert_with(|| task.clone());
         } else {
@@ -331,7 +332,7 @@ impl TaskScan {
         }
 
         // Remember the worst crash loop among the replicas that have not become stable.
-        if !(is_running && is_old)
+        if !(is_running && is_stable)
             && let Some(failures) = Failures::before(task)
             && self
                 .restarting
@@ -385,8 +386,8 @@ pub(crate) fn is_refused(task: &Task) -> bool {
     is_held && !task.status().err.is_empty()
 }
 
-/// Returns true if a task's node is down, or if the task has been stuck in one state of its start
-/// for [`RESPONSE_MAX`]. The status of such a task shows no error.
+/// Returns true if a live task's node is down, or if the task has been stuck in one state of its
+/// start for [`RESPONSE_MAX`]. The status of such a task shows no error.
 pub(crate) fn is_slow(task: &Task, is_node_down: bool, now: Timestamp) -> bool {
     let state = task::observed_state(task);
     let is_starting = state < task.desired_state.min(RUNNING);

@@ -138,8 +138,8 @@ pub(crate) fn pending_status(node_id: &str) -> VolumePublishStatus {
     }
 }
 
-/// Requests the attachment of the volume to a node, unless it is already attached. A volume stays
-/// attached only while a task uses it, so the same transaction must assign that task.
+/// Requests the attachment of the volume to a node, unless it has been requested already. A volume
+/// stays attached only while a task uses it, so the same transaction must assign that task.
 ///
 /// A node that may have a stale mount is first told to unmount the volume, or its Engine would
 /// reuse that mount. The CSI controller then publishes the volume for the task.

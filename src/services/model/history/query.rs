@@ -524,7 +524,8 @@ pub(crate) fn stack_objects<T: StoreObject>(
     Ok(objects)
 }
 
-/// Returns the records of each object that has ever belonged to a stack. Reads the whole history.
+/// Returns the records of each object that has ever belonged to a stack. Cluster volumes are left
+/// out. Reads the whole history.
 fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>, StoreError> {
     let mut objects = BTreeSet::new();
     view.each_record(Part::Changes.query(), |Stored { record, .. }| {

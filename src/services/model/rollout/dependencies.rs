@@ -249,7 +249,7 @@ fn awaited(
             }
         };
 
-        // Avoid a deadlock: skip an unschedulable dependency that needs what this update will free.
+        // Avoid a deadlock: skip an unschedulable dependency that may need what this update frees.
         if awaited.changes_in.is_none() && may_make_room(service, &dependency) {
             let is_unschedulable =
                 source.any::<Task>(By::ServiceId(dependency.id.clone()), |task| {

@@ -49,7 +49,7 @@ const SKIPPED_NODES_MAX: usize = 10;
 /// Sets a service's spec, and stores the rollout record. The caller must store the service.
 ///
 /// The old spec becomes the rollback target, unless the update changes no setting or the old spec
-/// has never run successfully.
+/// has never run successfully and there is an earlier target.
 pub(crate) fn replace_spec(
     tx: &mut Tx,
     service: &mut Service,
@@ -61,7 +61,8 @@ pub(crate) fn replace_spec(
     let old = Workload::of(service);
     let mut old_state = stored::revision_state(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
-    let paused = hold::stays_paused(service, change, new_hold).then(|| service.clone());
+    let still_paused_service =
+        hold::stays_paused(service, change, new_hold).then(|| service.clone());
 
     // An update that changes no setting only retries a paused rollout. Any other begins a new one.
     if is_repeated {
@@ -94,7 +95,7 @@ pub(crate) fn replace_spec(
     service.spec = Some(spec);
     service.spec_version = service.meta().version;
 
-    match paused {
+    match still_paused_service {
         Some(before) => status::restore(service, &before),
         None => status::set_hold(service, new_hold, now),
     }
@@ -196,8 +197,9 @@ pub(crate) fn begins_with_new_task(service: &Service) -> bool {
 }
 
 /// Applies a status change. Any change but `Begin` is also added to the service's update history,
-/// and its message names the cause of the failure or else the paused nodes that were skipped. It
-/// also names the replicas that are left on an earlier revision.
+/// and its message names the cause of the failure or else the paused nodes that were skipped.
+/// Unless the update has completed cleanly or is being rolled back, the message also names the
+/// replicas that are left on an earlier revision.
 pub(crate) fn write_status(
     tx: &mut Tx,
     before: &Service,

@@ -97,12 +97,12 @@ impl StatusChange {
         let status = service.update_status.get_or_insert_default();
 
         // Every kind of pause sets the same state, which depends on whether this is a rollback.
-        let (paused_state, paused) = if rolling_back {
+        let (paused_state, pause_prefix) = if rolling_back {
             (UpdateState::RollbackPaused, "rollback paused")
         } else {
             (UpdateState::Paused, "update paused")
         };
-        let mut pause = |message| {
+        let mut pause_with = |message| {
             status.set_state(paused_state);
             status.message = message;
         };
@@ -126,24 +126,26 @@ impl StatusChange {
                 }
                 status.completed_at = Some(now);
             }
-            StatusChange::PauseOnWriteError => pause(format!(
-                "{paused}: cannot store a new task; see the leader's log"
+            StatusChange::PauseOnWriteError => pause_with(format!(
+                "{pause_prefix}: cannot store a new task; see the leader's log"
             )),
             StatusChange::PauseHeld { cause } => {
                 // A command that never started, as with a mistyped image, has no log.
                 let logs = logs_command(before);
-                pause(format!(
-                    "{paused}: the release command failed: {cause}; if it ran, see `{logs}`"
+                pause_with(format!(
+                    "{pause_prefix}: the release command failed: {cause}; if it ran, see `{logs}`"
                 ))
             }
-            StatusChange::Pause { task_id } => pause(failure_message("update paused", task_id)),
+            StatusChange::Pause { task_id } => {
+                pause_with(failure_message("update paused", task_id))
+            }
             StatusChange::PauseRollback { task_id } => {
-                pause(failure_message("rollback paused", task_id))
+                pause_with(failure_message("rollback paused", task_id))
             }
             StatusChange::RollBack { task_id } => {
                 if let Some(reason) = rollback_blocker(tx, before)? {
                     let failure = failure_message("update paused", task_id);
-                    pause(format!(
+                    pause_with(format!(
                         "{failure}; cannot roll back service because {reason}"
                     ));
                 } else {

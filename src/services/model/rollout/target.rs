@@ -252,9 +252,9 @@ fn last_good(
     // Under a disruption budget, a spec that only other replicas have tried can still count as
     // untried for a replica that the update has not reached.
     let state = stored::revision_state(source, service)?;
-    let is_untried = state == RevisionState::Untried
+    let is_untried_in_slot = state == RevisionState::Untried
         || (state == RevisionState::Tried && awaits_turn(service, old));
-    if !is_untried {
+    if !is_untried_in_slot {
         return Ok(None);
     }
 

@@ -423,8 +423,8 @@ fn prepare_fix(
     factory: &TaskFactory,
 ) -> Changes {
     let service = &*slot.service;
-    let earlier = slot.tasks.iter().filter(|task| task.spec == restart.spec);
-    let last = earlier.max_by_key(|task| task::creation_key(task));
+    let with_same_spec = slot.tasks.iter().filter(|task| task.spec == restart.spec);
+    let last = with_same_spec.max_by_key(|task| task::creation_key(task));
     let had_ended = last.is_some_and(|task| {
         !task::is_runnable(task) && matches!(task::observed_state(task), COMPLETE | FAILED)
     });
@@ -496,7 +496,8 @@ fn build_restart(
         TaskFacts::edit(&mut new, |facts| facts.preferred_nodes = Some(id.into()));
     }
 
-    // Carry the count of consecutive failures over to the replacement, unless it has a new spec.
+    // If the task failed by its own fault, carry the count of consecutive failures over to a
+    // replacement that has the same spec.
     let has_same_spec = if is_fallback(&new) {
         keeps_spec
     } else {
@@ -533,9 +534,9 @@ fn node_to_return_to(slot: &Slot, ended: &Task) -> Option<String> {
     Some(last.node_id.clone())
 }
 
-/// Links `task`, if it is the prepared successor of `old`, to the `restart` of `old` instead. The
-/// successor may hold the host port or the resources that the restart needs, and linked tasks can
-/// share those.
+/// Links `task`, if it is the scheduled, unstarted successor of `old`, to the `restart` of `old`
+/// instead. This applies only if that restart keeps an earlier spec. The successor may hold the
+/// host port or the resources that the restart needs, and linked tasks can share those.
 ///
 /// An update's unschedulable successor is kept too. If it were recreated with each restart, a crash
 /// loop would keep resetting its age: doctor would never report it, and the update would never

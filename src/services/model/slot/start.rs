@@ -54,8 +54,8 @@ pub(super) fn defer_for_volumes(source: &impl Source, mut changes: Vec<Change>) 
     Ok(changes)
 }
 
-/// Returns a wait if one of the task's dependencies is not ready. The predecessor keeps serving
-/// meanwhile, unless its node is drained and the dependency is stuck.
+/// Returns a wait if the task must wait for a dependency that is not ready. The predecessor keeps
+/// serving meanwhile, unless its node is drained and the dependency is stuck.
 pub(super) fn precondition(
     source: &impl Source,
     slot: &Slot,

@@ -67,11 +67,11 @@ pub(super) fn update(
     let Some(last) = task::last_in_slot(&slot.tasks) else {
         return Ok(Vec::new());
     };
-    let is_current = !is_outdated(source, service, last)?;
+    let is_last_up_to_date = !is_outdated(source, service, last)?;
     let Candidates { best, others } = Candidates::of(source, slot)?;
 
     // A one-off command that has succeeded replaces the old tasks without ever serving.
-    if is_current && has_succeeded(last) {
+    if is_last_up_to_date && has_succeeded(last) {
         return stop_all_except(source, service, &others, Some(last));
     }
     let mut spared = task_to_spare(service, &others);
@@ -89,12 +89,12 @@ pub(super) fn update(
     }
 
     // The slot has had a task of the service's spec, and has no old task left to replace.
-    if is_current && others.is_empty() && !is_retried(service, last, input.now) {
+    if is_last_up_to_date && others.is_empty() && !is_retried(service, last, input.now) {
         return Ok(Vec::new());
     }
     // Once the update has tolerated a failure, only the restart policy grants further attempts.
-    let is_over = matches!(Phase::of(service), Phase::Completed | Phase::RolledBack);
-    if is_current && is_own_failure(last) && is_over {
+    let has_update_ended = matches!(Phase::of(service), Phase::Completed | Phase::RolledBack);
+    if is_last_up_to_date && is_own_failure(last) && has_update_ended {
         return Ok(Vec::new());
     }
     if !can_follow(source, service, last)? {

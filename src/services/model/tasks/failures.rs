@@ -159,8 +159,9 @@ pub(crate) fn seems_finished(task: &Task) -> bool {
     task::is_completed_job_task(task) || (has_exited_cleanly(task) && may_exit())
 }
 
-/// Marks a new task as a one-off command if the `previous` task of its slot exited with code 0. The
-/// mark survives a failure, so a migration that needs a second attempt still succeeds.
+/// Marks a new task with the restart condition `on-failure` as a one-off command, if the `previous`
+/// task of its slot had no health check and exited by itself with code 0. The mark survives a
+/// failure, so a migration that needs a second attempt still succeeds.
 pub(crate) fn inherit_one_shot(task: &mut Task, previous: &Task) {
     let is_command = has_exited_cleanly(previous)
         || (TaskFacts::is_one_shot(previous) && task::observed_state(previous) != task::RUNNING);

@@ -180,27 +180,27 @@ impl RestartHistory {
         self.services.remove(service_id);
     }
 
-    /// Counts a restart of a replica. `order` is the creation sort key of the new task, and
-    /// `version` is its spec version or job run. A change of `version` resets the count.
+    /// Counts a restart of a replica. `creation_key` is the sort key of the new task, and
+    /// `generation` is its spec version or job run. A change of `generation` resets the count.
     fn add_restart(
         &mut self,
         key: SlotKey,
-        version: Option<Version>,
-        order: Option<i128>,
+        generation: Option<Version>,
+        creation_key: Option<i128>,
         time: Timestamp,
         window_ns: Option<i128>,
     ) {
         let slots = self.services.entry(key.service_id.clone()).or_default();
         let entry = slots.entry(key).or_default();
-        if version.is_some() && version != entry.generation {
+        if generation.is_some() && generation != entry.generation {
             *entry = SlotRestarts {
-                generation: version,
+                generation,
                 ..SlotRestarts::default()
             };
         }
 
         entry.total += 1;
-        entry.last_restart = order;
+        entry.last_restart = creation_key;
 
         // Keep only the restart times that still lie within the policy's window.
         let times = &mut entry.restart_times_ns;

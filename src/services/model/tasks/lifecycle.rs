@@ -155,7 +155,7 @@ impl TaskFactory {
 }
 
 /// Applies `change` to a stored task, whose desired state it must leave alone. Writes nothing if
-/// `change` returns `false`, lowers the observed state, or assigns the task away from its data.
+/// `change` returns `false`, lowers the observed state, or would start the task away from its data.
 /// Returns the task if it was written.
 pub fn edit(
     tx: &mut Tx,

@@ -63,7 +63,8 @@ pub(crate) struct Homes {
     /// checked.
     has_new_copies: bool,
     maintenance_ops: BTreeSet<MaintenanceOp>,
-    /// The number of volume and constraint records added since the last garbage collection.
+    /// The number of volume records added, and of constraint records written, since the last
+    /// garbage collection.
     growth: usize,
 }
 
@@ -768,7 +769,7 @@ impl Homes {
     }
 
     /// Returns one replica's started tasks that mount a volume, with their affinity settings and
-    /// node ID. Leaves out jobs, and services without volume affinity.
+    /// node ID. Leaves out jobs, global services, and services without volume affinity.
     fn running_users<'a>(
         &'a self,
         entry: &'a Entry,

@@ -130,8 +130,8 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Returns the local volumes that a task mounts, or `None` if it has none or its service is
-    /// global.
+    /// Returns the local volumes that a task mounts, or `None` if it has none or belongs to a
+    /// global service that is not a job.
     pub(crate) fn of_task(task: &Task) -> Option<Replica> {
         if task.slot == 0 && task.job_iteration.is_none() {
             return None;
@@ -273,8 +273,8 @@ impl Overlap {
     }
 }
 
-/// Returns true if the scheduler considers which nodes hold the service's volumes, if only to break
-/// ties.
+/// Returns true for a replicated service that writes to local volumes, and whose placement
+/// considers which nodes hold them, if only to break ties.
 pub fn has_affinity(service: &Service, cluster: &Cluster) -> bool {
     task::is_replicated(service)
         && Affinity::effective(service.spec(), cluster) != Affinity::None

@@ -81,7 +81,7 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     Ok(match decision {
         Decision::Require(_) | Decision::Conflict(_) => Binding::Required,
         Decision::Anywhere { .. } if !slot.replica.is_stateful(&slot.policy) => Binding::Free,
-        // The task already runs, and its node is about to be recorded as having its data.
+        // The task was told to start, and its node is about to be recorded as having its data.
         Decision::Anywhere { .. }
             if is_started(task) && slot.policy.affinity() == Affinity::Require =>
         {
@@ -135,8 +135,8 @@ pub(crate) enum Verdict {
     Refuse,
 }
 
-/// Refuses a change that would start a task away from its data. Otherwise, if the change starts or
-/// stops the task, records its node as the location of its volumes.
+/// Refuses a change that would start a task away from its data. Otherwise, if the change starts the
+/// task or sets a started task to SHUTDOWN, records its node as the location of its volumes.
 pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict, StoreError> {
     if !is_started(old) && is_started(new) {
         return before_start(tx, new);
@@ -173,8 +173,8 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
     Ok(Verdict::Proceed)
 }
 
-/// Records the node of an already running task as the location of its data. Such a task was started
-/// before a migration or an upgrade, or has just become stateful.
+/// Records the node of a task that has already been told to start as the location of its data. Such
+/// a task was started before a migration or an upgrade, or has just become stateful.
 ///
 /// If the replica has a recorded location and runs tasks on two nodes, as in a start-first move,
 /// the records stay as they are. Otherwise the two tasks would keep overwriting each other's node.
@@ -225,9 +225,10 @@ pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
 
 /// Updates the volume records for a task status that an agent has reported.
 ///
-/// A task that was rejected, or whose process could not be created, has written nothing, so the
-/// data location that its start recorded is dropped. A task that has run may confirm a move to its
-/// node. Any other failure proves nothing: a container that never becomes healthy can still write.
+/// A task that was rejected before its start, or whose process could not be created, has written
+/// nothing, so the data location that its start recorded is dropped. A task that has run may
+/// confirm a move to its node. Any other failure proves nothing: a container that never becomes
+/// healthy can still write.
 pub(crate) fn before_report(
     tx: &mut Tx,
     task: &Task,
@@ -438,7 +439,7 @@ fn new_home(
     })
 }
 
-/// Returns a task's local volumes, if it writes to at least one.
+/// Returns a task's local volumes, if it writes to at least one and is a replica or a job's task.
 fn writer(task: &Task) -> Option<Replica> {
     Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
 }
@@ -461,7 +462,7 @@ struct Slot {
 
 impl Slot {
     /// Reads the records of a task's writable volumes. Returns `None` if the task has no such
-    /// volumes, or if its service is gone or has no volume affinity.
+    /// volumes, or if its service is gone, is global or has no volume affinity.
     fn read(source: &impl Source, task: &Task) -> Result<Option<Slot>, StoreError> {
         let Some(replica) = writer(task) else {
             return Ok(None);

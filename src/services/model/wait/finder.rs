@@ -122,7 +122,8 @@ impl<'a> Waits<'a> {
         Ok(groups)
     }
 
-    /// Returns why a task is not running, or `None` if it runs, has run or was told to stop.
+    /// Returns why a task is not running, or `None` if it runs on a ready node, was told to stop,
+    /// or has ended and has no restart delay left.
     pub(crate) fn of(&self, task: &Arc<Task>) -> Result<Option<Wait>, StoreError> {
         let node = self.view.get::<Node>(&task.node_id)?;
         let stage = Stage::of(task, node.as_deref());

@@ -196,8 +196,8 @@ fn move_away(mut nodes: Nodes, from: NodeIndex, tasks: &[&Arc<Task>]) -> Option<
     Some(nodes)
 }
 
-/// Returns a remedy for each reason for which nodes were rejected. `only` is the node to which the
-/// task is bound, if it can run on just one.
+/// Returns the remedies for the most frequent reasons for which nodes were rejected. `only` is the
+/// node to which the task is bound, if it can run on just one.
 pub(super) fn remedies(survey: &Survey, spec: &TaskSpec, only: Option<&Node>) -> Vec<Remedy> {
     let groups = survey.rejections.iter().take(text::REASONS_MAX);
     groups
