@@ -169,7 +169,8 @@ async fn finish(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Disables the automatic rollback and fallback of a service whose update is unfinished.
+/// Disables the automatic rollback and fallback of an updated service whose current revision is not
+/// known to work.
 ///
 /// The restored state says that the new revision has never run, but it may have run for a day after
 /// the backup and migrated its data. This applies both to an update that was in progress in the

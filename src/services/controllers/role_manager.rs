@@ -69,7 +69,8 @@ struct Pass {
 }
 
 impl Pass {
-    /// Makes the Docker Engine on a demoted manager's host replace its key, once per demotion.
+    /// With autolock on, makes the Docker Engine on a demoted manager's host replace its key, once
+    /// per demotion.
     async fn replace_engine_key(
         &self,
         store: &Store,

@@ -155,7 +155,8 @@ fn secrets_of(volume: &Volume) -> impl Iterator<Item = &str> {
     secrets.map(|listed| listed.secret.as_str())
 }
 
-/// Deletes an old version of a secret or config, unless it has become current or used again.
+/// Deletes an old version of a secret or config, unless it has become current again, or a service
+/// or a cluster volume refers to it.
 fn delete<T: StoreObject>(
     tx: &mut Tx,
     id: &str,

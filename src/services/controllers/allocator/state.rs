@@ -658,8 +658,8 @@ impl State {
             .as_ref()
             .map(|error| (error.to_string(), error.lack()));
 
-        // List all full networks, not just the first. Stopping the task that this one replaces
-        // helps only if that frees an address in each of them.
+        // List the other full networks of the task's spec too. Stopping the task that this one
+        // replaces helps only if that frees an address in each of them.
         let mut full_network_ids = Vec::new();
         if let Wait::TaskCapacity(first) = &blocked.wait {
             full_network_ids.push(first.clone());
@@ -680,8 +680,8 @@ impl State {
             Wait::Service(task.service_id.clone()),
         );
 
-        // The old task is stopped for its address only if the replacement can be scheduled, so a
-        // node change can unblock the task too.
+        // Except in a drain, the old task is stopped for its address only if the replacement can be
+        // scheduled, so a node change can unblock the task too.
         if task.is_successor && !full_network_ids.is_empty() {
             self.queue.park(Key::Task(id.clone()), Wait::Nodes);
         }

@@ -150,7 +150,7 @@ impl Worker {
         }
     }
 
-    /// Makes one state change in the store, or else one call to the plugin.
+    /// Makes one state change in the store, or else one call to the plugin, if either is due.
     async fn step(&mut self) -> Result<Next, StoreError> {
         let Some(facts) = self.read_facts().await? else {
             return Ok(Next::Later(None));

@@ -423,8 +423,8 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
     }
 
-    /// Queues the down nodes, after a change that may have ended the volume affinity of their
-    /// tasks.
+    /// Queues the down, drained and disconnected nodes, after a change that may have ended the
+    /// volume affinity of their tasks.
     fn recheck_kept_tasks(&mut self) {
         if !M::NODE_BOUND && !self.services.is_empty() {
             let lost = self.keeps_tasks.iter().filter(|(_, keeps)| !**keeps);

@@ -52,7 +52,8 @@ impl ServiceMode for ReplicatedMode {
         task::is_replicated(service)
     }
 
-    /// Queues the service for reconciliation if a deleted task may have occupied one of its slots.
+    /// Queues the service for reconciliation if a deleted task may have occupied one of its slots,
+    /// or if a client has removed a task.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
         let is_removed = TaskFacts::stop(task) == Some(StopKind::TaskRemoved);
@@ -176,8 +177,9 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     Ok(Some((service, Tasks::All(view.find(by_service)?))))
 }
 
-/// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the slots that have `data`, and then
-/// in the lowest free ones. Reused slots keep their task history.
+/// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the slots that ran when the service
+/// was stopped, then in those that have `data`, and then in the lowest free ones. Reused slots keep
+/// their task history.
 async fn scale_up(
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,

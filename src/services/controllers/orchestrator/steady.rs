@@ -30,8 +30,9 @@ impl SteadyCheck {
     }
 
     /// Returns the occupied slots in ascending order, or `None` if the service is not steady. It is
-    /// steady if no update is in progress, the slots do not outnumber the replicas, and every slot
-    /// with tasks has exactly one runnable task, which matches the service's spec.
+    /// steady if it is not stopped, no update is in progress, the slots do not outnumber the
+    /// replicas, and every slot with tasks has exactly one runnable task, which matches the
+    /// service's spec.
     pub(crate) fn into_steady_slots(self, service: &Service) -> Option<Vec<u64>> {
         let mut slots = self.runnable_slots;
         slots.sort_unstable();

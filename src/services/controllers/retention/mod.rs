@@ -28,8 +28,8 @@ use crate::storage::{Query, ReadTx, Source as _, Store, StoreError, Tx};
 use budget::{Content, Cutoffs, Usage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// After garbage-collecting the history, one periodic check is skipped per this many stored rows.
-/// That bounds the collector's share of the CPU.
+/// After garbage-collecting the history, one periodic check is skipped per this many stored rows,
+/// up to [`SKIPPED_CHECKS_MAX`]. That bounds the collector's share of the CPU.
 const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
 /// Maximum number of history rows that one scan selects to delete or shrink, to bound its memory.
@@ -336,7 +336,8 @@ impl HistoryScan {
     }
 
     /// Deletes a row, and marks the history up to that row as incomplete. The size limit marks only
-    /// the row's own stack, so that one busy stack cannot keep others from being restored.
+    /// the row's own stack, so that one busy stack cannot keep others from being restored. For a
+    /// row without a stack, the size limit marks nothing.
     fn delete_behind_horizon(
         &mut self,
         view: &ReadTx,

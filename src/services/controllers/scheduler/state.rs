@@ -189,8 +189,7 @@ impl State {
         self.loaded = true;
     }
 
-    /// Applies one store change. Each of the methods that it delegates to returns true if the
-    /// change calls for a scheduling pass.
+    /// Applies one store change. Schedules a pass if the change may affect a pending task.
     pub fn observe(&mut self, change: &Change, now: Instant) {
         let removed = change.action == Action::Remove;
         let needs_pass = match &change.object {

@@ -231,13 +231,16 @@ impl State {
         for rank in self.nodes.ranked_after(None) {
             // Stop once no remaining node can beat the best so far. Nodes come in order of load, so
             // this is a lower bound on the cost of all that remain.
-            let least = Cost {
+            let cost_lower_bound = Cost {
                 is_untested_node: task.succession.is_retry(),
                 spread: (Vec::new(), ranking.fewest_tasks),
                 load: rank.load,
                 ..Cost::default()
             };
-            if best.as_ref().is_some_and(|(best, _)| *best <= least) {
+            if best
+                .as_ref()
+                .is_some_and(|(best, _)| *best <= cost_lower_bound)
+            {
                 return best.map(|(_, place)| place);
             }
 

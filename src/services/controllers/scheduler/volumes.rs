@@ -61,8 +61,9 @@ pub(super) fn target<'a>(
 }
 
 /// Returns true if a task that prefers the node with its data should use that node, now or after a
-/// short wait. It waits if the node is reconnecting, if the ports and resources are held by a
-/// stopping task or by the task being replaced, or if a cluster volume is not free yet.
+/// short wait. It waits if the node is reconnecting, or if a cluster volume is not free yet. On a
+/// node that lacks room, it waits if any task there is stopping, or if the task being replaced
+/// holds that room. A node on which the revision keeps failing is not preferred.
 fn is_available(
     state: &State,
     task_id: &str,

@@ -197,7 +197,7 @@ fn check_slots_on_node(
     vacant_slots
 }
 
-/// Returns true for a global service, or a global job that is not waiting for its schedule.
+/// Returns true for a global service or job, unless it is stopped or waits for its next run.
 fn needs_tasks(service: &Service) -> bool {
     GlobalMode::owns(service) && Workload::of(service).goal.has_tasks()
 }

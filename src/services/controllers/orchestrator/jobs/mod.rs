@@ -1,9 +1,9 @@
 //! Replicated jobs, which run a number of tasks to completion with limited concurrency.
 //!
 //! A job has one numbered *slot* per required completion, and each run of the job is an
-//! *iteration*. Each slot must complete once per iteration. `JobProgress` is updated
-//! incrementally, so the cost per completion does not depend on the size of the job. Updating the
-//! service starts a new iteration and removes the tasks of the previous one.
+//! *iteration*. Each slot must complete once per iteration. `JobProgress` is updated incrementally,
+//! so the cost per completion does not depend on the size of the job. Updating a job that has no
+//! schedule normally starts a new iteration and removes the tasks of the previous one.
 //!
 //! Global jobs are in `global`. The `schedule` module starts the iterations of cron-like jobs, and
 //! `release` starts those of the jobs that run a release command before a rollout.
@@ -226,7 +226,8 @@ async fn load_iteration(
 }
 
 /// Returns true if a task of another iteration must be marked for removal. A scheduled job keeps
-/// the tasks of as many runs as the cluster's history limit, the current one included.
+/// the finished or stopped tasks of as many runs as the cluster's history limit, the current one
+/// included.
 pub(super) fn is_expired(task: &Task, service: &Service, cluster: Option<&Cluster>) -> bool {
     let limit = cluster.map_or(0, |cluster| {
         cluster.spec().orchestration().task_history_retention_limit

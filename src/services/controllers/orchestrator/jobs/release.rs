@@ -222,8 +222,8 @@ fn overdue(job: &Service, now: Timestamp) -> Option<Outcome> {
     )))
 }
 
-/// Ends a run: success starts the owner's rollout, and failure pauses it. Modifies `job` in memory
-/// only, so the caller must store it.
+/// Ends a run. If the owner still waits for this run, success starts the owner's rollout, and
+/// failure pauses it. Modifies `job` in memory only, so the caller must store it.
 fn end_run(
     tx: &mut Tx,
     owner: &Service,

@@ -399,7 +399,8 @@ fn remaining_retention(task: &Task, retention: Duration, now: Now) -> Duration {
 }
 
 /// Returns the number of tasks to keep per slot, or `None` for all. If restarts are limited, the
-/// number is `max_attempts + 1`, so that a new leader can count restarts.
+/// number is one more than `max_attempts` (capped at [`RETAINED_ATTEMPTS_MAX`]), so that a new
+/// leader can count restarts.
 fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
     let limit = match service.spec().task().restart().max_attempts {
         0 => history_limit,
@@ -629,7 +630,8 @@ fn tasks_of_each_slot(
     tasks.collect()
 }
 
-/// Picks finished tasks to delete, oldest first, until `limit` remain. `must_keep` exempts a task.
+/// Picks finished tasks to delete until `limit` remain: surplus rejected tasks first, and then the
+/// oldest. `must_keep` exempts a task.
 fn plan_slot(
     mut tasks: Vec<Arc<Task>>,
     limit: usize,

@@ -21,7 +21,7 @@
 //! - An update completes only after its tasks have run for the monitor period, apart from the
 //!   failures that the policy tolerates.
 //! - Each step rereads its slot, so an update can be interrupted anywhere.
-//! - A task event never causes a scan of the service's tasks.
+//! - A run handles a task event without scanning the service's tasks.
 
 mod awaited;
 pub(crate) mod metrics;
@@ -223,9 +223,8 @@ impl Updates {
             && run.targets_spec_of(&survey.service)
         {
             // Have the update write the service's status anew in two cases. If the status is
-            // missing, an `UpdateService` call with the same spec has cleared it. If it says "in
-            // progress" but this update would write no final status, nothing would ever end that
-            // state.
+            // missing, no final status could be written. If it says "in progress" but this update
+            // would write no final status, nothing would ever end that state.
             let would_stay_in_progress =
                 policy::is_in_progress(&survey.service) && !run.writes_status;
             if Phase::of(&survey.service) == Phase::Pending || would_stay_in_progress {

@@ -172,7 +172,8 @@ impl StallTimer {
 }
 
 impl Run {
-    /// Starts a rolling update, or returns `None` if there is nothing to do.
+    /// Starts a rolling update, or returns `None` if there is nothing to do or no task may be
+    /// replaced, as in a paused update.
     ///
     /// `is_resumed` means that the update began earlier, such as under another leader. The number
     /// of replicas that were outdated then is unknown, so all are assumed to have been. A resumed
@@ -329,7 +330,7 @@ impl Run {
     }
 
     /// Queues the `UPDATING` status again, and makes the run write a final status when it ends.
-    /// For example, an `UpdateService` call clears the status even if it does not change the spec.
+    /// This is needed if the stored status is missing, or would otherwise stay in progress forever.
     pub(crate) fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
@@ -528,8 +529,8 @@ impl Run {
         // Monitor each new task of this revision. Also resume monitoring a task that has exited:
         // the report may have come so late that the task seemed to have survived its monitor
         // period.
-        let is_candidate = action == Action::Create || (exited && !is_stopped);
-        if is_candidate
+        let may_need_monitoring = action == Action::Create || (exited && !is_stopped);
+        if may_need_monitoring
             && self.writes_status
             && !self.has_passed(task)
             && (is_awaited || !is_outdated(&self.service, task, None))

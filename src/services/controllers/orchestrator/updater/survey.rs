@@ -64,7 +64,8 @@ enum Priority {
 }
 
 /// Scans a service for outdated slots. `slots` lists the tasks that currently occupy each slot. If
-/// the update is paused and may replace no more tasks, the result is empty.
+/// the update is paused or awaits its release command, or the service is stopped, the result is
+/// empty.
 pub(crate) fn survey(
     view: &ReadTx,
     service: Arc<Service>,
