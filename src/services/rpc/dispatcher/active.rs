@@ -489,11 +489,11 @@ impl ActiveTerm {
             };
 
             // A dead host gets an earlier deadline. Assume one, and see whether that has passed.
-            let if_dead = NodeFacts {
+            let facts_if_host_dead = NodeFacts {
                 is_host_dead: true,
                 ..self.facts(registry, engine_id, since)
             };
-            registry.is_missing(&manager.node_id) && deadline(&if_dead).0 <= now
+            registry.is_missing(&manager.node_id) && deadline(&facts_if_host_dead).0 <= now
         };
 
         let should_probe = is_suspect(&self.registry.lock());

@@ -112,70 +112,70 @@ pub(crate) fn update(
 ) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
     let mut service = fetch::<Service>(tx, &change.id)?;
-    let old = service.spec.clone().unwrap_or_default();
+    let old_spec = service.spec.clone().unwrap_or_default();
 
     // A rollback with nothing to undo becomes an update that only renews the registry credentials.
     if change.rollback && has_nothing_to_undo(tx, &service)? {
-        let sent = mem::replace(&mut change.spec, old.clone());
+        let sent = mem::replace(&mut change.spec, old_spec.clone());
         adopt_credential(&mut change.spec, &sent);
         change.rollback = false;
     }
 
     // Validate the request against the stored service.
-    let new = if change.rollback {
+    let new_spec = if change.rollback {
         service.previous_spec()
     } else {
         &change.spec
     };
-    if new.endpoint != old.endpoint {
+    if new_spec.endpoint != old_spec.endpoint {
         ports.check(tx)?;
     }
-    check_network_migration(&old, &change.spec)?;
+    check_network_migration(&old_spec, &change.spec)?;
     check_secrets_and_configs(tx, &change.spec)?;
-    check_immutable_fields(&old, &change.spec)?;
+    check_immutable_fields(&old_spec, &change.spec)?;
 
     // Install the new spec. The steps below compare the result with the service as it was before.
     let version = expected_version(&service, change.version);
-    let before = tx.get::<Service>(&service.id)?.unwrap_or_default();
-    let keeps_run = !change.rollback && ChangeKind::of(&old, &change.spec) == ChangeKind::Stop;
+    let old_service = tx.get::<Service>(&service.id)?.unwrap_or_default();
+    let keeps_run = !change.rollback && ChangeKind::of(&old_spec, &change.spec) == ChangeKind::Stop;
 
     // If the new spec drops a constraint that moved the service away from its data, that move may
     // have to be undone.
-    before_new_spec(tx, &service, new, time::now())?;
+    before_new_spec(tx, &service, new_spec, time::now())?;
     if change.rollback {
-        install_previous_spec(tx, &mut service, &before, &old, &change.spec)?;
+        install_previous_spec(tx, &mut service, &old_service, &old_spec, &change.spec)?;
     } else {
-        check_added_networks(tx, &change.spec, &old)?;
+        check_added_networks(tx, &change.spec, &old_spec)?;
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
     }
 
     // For a job, the update may also start a run or change the schedule.
-    if task::schedule(&service).is_none() && task::schedule(&before).is_none() {
-        rerun_unscheduled_job(&mut service, &before, keeps_run);
+    if task::schedule(&service).is_none() && task::schedule(&old_service).is_none() {
+        rerun_unscheduled_job(&mut service, &old_service, keeps_run);
     } else {
-        update_scheduled_job(tx, &mut service, &before, change.rollback)?;
+        update_scheduled_job(tx, &mut service, &old_service, change.rollback)?;
     }
 
     // Check that the release command can share the volumes, except for scaling and rollbacks that
     // run no command: those must stay possible.
-    let is_release =
-        || !change.rollback && ChangeKind::of(&old, service.spec()) == ChangeKind::Revision;
+    let is_new_revision =
+        || !change.rollback && ChangeKind::of(&old_spec, service.spec()) == ChangeKind::Revision;
     let hold = Workload::of(&service).hold;
-    if command(service.spec()).is_some() && (hold.is_some() || is_release()) {
+    if command(service.spec()).is_some() && (hold.is_some() || is_new_revision()) {
         release::check_volumes(tx, &service)?;
     }
-    limits::check(tx, service.spec(), Some(&old))?;
+    limits::check(tx, service.spec(), Some(&old_spec))?;
     check_ingress_available(tx, service.spec())?;
 
     // Bring the records of the service's volumes and registry credentials in line with the new
     // spec.
-    pin::record(tx, &service, Some(&old))?;
+    pin::record(tx, &service, Some(&old_spec))?;
     if change.rollback {
         pin::check_return(tx, &service)?;
     }
     restore::data::apply_pin(tx, &service)?;
     restore::data::bar_specs_if_awaiting(tx, &service)?;
-    record_credential(tx, &service, Some(&before))?;
+    record_credential(tx, &service, Some(&old_service))?;
 
     // The store rejects the write if the service has changed since this version.
     set_version(&mut service, version);
