@@ -31,7 +31,7 @@ pub(crate) fn open(
     faults: &mut Vec<String>,
 ) -> Result<(Arc<Db>, Condition), OpenError> {
     let path = find_database(dir, ring, faults)?;
-    let manifest = manifest::find_damaged(&path);
+    let damaged_manifest = manifest::find_damaged(&path);
     let open_verified = || -> Result<_, DbError> {
         let db = Db::open_read_only(&path, ring, &DbOptions::default())?;
         db.verify_tables()?;
@@ -43,7 +43,7 @@ pub(crate) fn open(
     // entry.
     let logged = read_watermark(dir).unwrap_or_default().last;
     let may_lack_files = match open_verified() {
-        Ok((applied, db)) if manifest.is_none() && applied.index >= logged.index => {
+        Ok((applied, db)) if damaged_manifest.is_none() && applied.index >= logged.index => {
             return Ok((Arc::new(db), Condition::Intact));
         }
         // The tables are sound, but the manifest is damaged or the database is behind the log.
@@ -52,16 +52,21 @@ pub(crate) fn open(
         Err(error) => {
             faults.push(error.to_string());
             // Unless a damaged manifest explains the error, a file may be missing.
-            manifest.is_none()
+            damaged_manifest.is_none()
         }
     };
 
     // Repair a copy. It counts as complete only if nothing suggests that a file or a write is
     // missing.
-    let damaged = repair_copy(&path, scratch, family_of_row)?;
-    faults.extend(manifest.iter().chain(&damaged).map(|file| describe(file)));
+    let damaged_files = repair_copy(&path, scratch, family_of_row)?;
+    faults.extend(
+        damaged_manifest
+            .iter()
+            .chain(&damaged_files)
+            .map(|file| describe(file)),
+    );
     let db = Db::open_repaired(scratch, ring)?;
-    let condition = if may_lack_files || !damaged.is_empty() || db.check_batches().is_err() {
+    let condition = if may_lack_files || !damaged_files.is_empty() || db.check_batches().is_err() {
         Condition::Incomplete
     } else {
         Condition::Repaired
