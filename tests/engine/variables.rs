@@ -69,7 +69,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     manager.swarmd().stop();
     let mut logs = manager.swarmd().read_log().join("\n");
     pair::spawn(manager.swarmd());
-    manager.wait_output("docker service update -d --force report 2>&1", "report");
+    // The key ends in a newline on purpose, so this update also prints a warning.
+    manager.wait_output("docker service update -d --force report", "report");
     wait_login(&manager, "report", "v1", "r2");
     assert_eq!(worker.sh(WEB_CONTAINER), container);
     assert_eq!(manager.sh("docker service ps -q shop_web | wc -l"), "1");
