@@ -24,6 +24,7 @@ use raft::eraftpb::Entry;
 use raft_engine::env::FileSystem;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 
 /// Maximum entries per batch. A client gets its response only when its whole batch is applied, so
 /// small batches let it prepare the next write while the applier works on the rest.
@@ -51,9 +52,12 @@ pub(crate) trait StateMachine: Send + 'static {
     fn end_term(&mut self, error: ProposeError);
     /// Makes all applied entries durable.
     fn sync(&mut self) -> Result<(), DiskError>;
-    /// Like `sync`, but prepares for a compaction, after which the log cannot replay the entries.
-    fn flush(&mut self) -> Result<(), DiskError> {
-        self.sync()
+    /// Prepares for a compaction, after which the log cannot replay the applied entries. The work may
+    /// go on in the background, and ends with a call of [`FlushReport::send`].
+    fn flush(&mut self, report: FlushReport) -> Result<(), DiskError> {
+        self.sync()?;
+        report.send(report.applied);
+        Ok(())
     }
     /// Returns the log retention according to the applied state.
     fn retention(&mut self) -> Retention;
@@ -67,6 +71,24 @@ pub(crate) trait StateMachine: Send + 'static {
     ) -> Result<InstallOutcome, DiskError>;
     /// Completes an installation after the log was reset to the snapshot.
     fn finish_install(&mut self) -> Result<(), DiskError>;
+}
+
+/// The means of telling the raft loop that a flush has finished.
+#[derive(Clone)]
+pub(crate) struct FlushReport {
+    inbox: Arc<Inbox>,
+    /// The applied index at the start of the flush.
+    applied: u64,
+}
+
+impl FlushReport {
+    /// Reports that the log may drop the entries up to `flushed`.
+    fn send(&self, flushed: u64) {
+        self.inbox.report(|progress| {
+            progress.flush_finished_for = self.applied;
+            progress.flushed = flushed.min(self.applied);
+        });
+    }
 }
 
 /// The result of installing a snapshot.
@@ -114,7 +136,7 @@ pub(crate) enum ApplyTask {
         reply: Sender<InstallOutcome>,
     },
     FinishInstall,
-    Sync,
+    Flush,
     /// Sync and call [`Verify`]. Replies with the applied index if the state is intact.
     Verify(Sender<Result<u64, String>>),
     /// Sync and stop.
@@ -385,13 +407,16 @@ impl<M: StateMachine> Applier<M> {
             }
             ApplyTask::FinishInstall => self.machine.finish_install()?,
             ApplyTask::Stop => self.machine.sync()?,
-            ApplyTask::Sync | ApplyTask::Verify(_) => {
-                self.machine.flush()?;
-                if let ApplyTask::Verify(reply) = task {
-                    let verified = (self.verify)(VerifyScope::StateMachine);
-                    let _ = reply.send(verified.map(|()| self.applied));
-                }
-                self.inbox.report(|progress| progress.synced = self.applied);
+            ApplyTask::Flush => self.machine.flush(FlushReport {
+                inbox: self.inbox.clone(),
+                applied: self.applied,
+            })?,
+            ApplyTask::Verify(reply) => {
+                self.machine.sync()?;
+                let verified = (self.verify)(VerifyScope::StateMachine);
+                let _ = reply.send(verified.map(|()| self.applied));
+                // The report wakes the raft thread, so it must follow the reply.
+                self.report_applied(0);
             }
         }
         Ok(())
@@ -432,6 +457,8 @@ pub(crate) struct StoreMachine {
     accepted: Option<(u64, u64)>,
     cluster_events: Subscription,
     retention: Retention,
+    /// The thread of the last flush.
+    flusher: Option<JoinHandle<()>>,
 }
 
 impl StoreMachine {
@@ -443,7 +470,21 @@ impl StoreMachine {
             accepted: None,
             cluster_events,
             retention,
+            flusher: None,
         }
+    }
+
+    fn wait_for_flush(&mut self) {
+        if let Some(flusher) = self.flusher.take() {
+            let _ = flusher.join();
+        }
+    }
+}
+
+impl Drop for StoreMachine {
+    fn drop(&mut self) {
+        // The thread keeps the database open, and the manager may be about to reopen it.
+        self.wait_for_flush();
     }
 }
 
@@ -464,8 +505,33 @@ impl StateMachine for StoreMachine {
         self.store.sync().map_err(disk_error)
     }
 
-    fn flush(&mut self) -> Result<(), DiskError> {
-        self.store.flush().map_err(disk_error)
+    /// Flushes on another thread, so that writes do not wait for the table files.
+    ///
+    /// A failed flush only leaves the log as it is. If the failure lasts, RocksDB also rejects the
+    /// next write, which the applier handles.
+    fn flush(&mut self, report: FlushReport) -> Result<(), DiskError> {
+        // Reports must arrive in order. The previous flush has nearly always finished by now.
+        self.wait_for_flush();
+
+        let db = self.store.db();
+        let thread_report = report.clone();
+        let thread = thread::Builder::new().name("raft-flush".into());
+        let spawned = thread.spawn(move || match db.flush_for_log_compaction() {
+            Ok(flushed) => thread_report.send(flushed),
+            Err(error) => {
+                tracing::warn!(%error, "raft log compaction postponed");
+                thread_report.send(0);
+            }
+        });
+
+        match spawned {
+            Ok(flusher) => self.flusher = Some(flusher),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start a thread to flush the database");
+                report.send(0);
+            }
+        }
+        Ok(())
     }
 
     fn retention(&mut self) -> Retention {

@@ -105,8 +105,11 @@ pub(crate) struct ApplyProgress {
     pub applied_bytes: u64,
     /// The number of times the state machine has started to accept writes as the leader.
     pub terms_started: u64,
-    /// The applied index at the state machine's last sync to disk.
-    pub synced: u64,
+    /// The applied index at the start of the state machine's last finished flush.
+    pub flush_finished_for: u64,
+    /// The index up to which the state machine no longer needs the log. It is lower than
+    /// `flush_finished_for` if that flush has failed or was skipped.
+    pub flushed: u64,
     /// The write error, while the disk is full.
     pub disk_full_error: Option<String>,
     /// The number of times the disk was full. Reveals an error that was cleared before the raft

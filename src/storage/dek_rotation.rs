@@ -212,9 +212,8 @@ fn reseal_log(
     progress: &RotationProgress,
 ) -> Result<u64, RotationError> {
     for _ in 0..LOG_ATTEMPTS_MAX {
-        let applied = store.applied();
-        store.db().flush_for_log_compaction()?;
-        if let Some(entries) = log.reseal(ring.clone(), applied)? {
+        let flushed = store.db().flush_for_log_compaction()?;
+        if let Some(entries) = log.reseal(ring.clone(), flushed)? {
             return Ok(entries);
         }
         notify(progress, observe)?;

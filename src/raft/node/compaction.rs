@@ -2,7 +2,7 @@
 //! the end of the log).
 //!
 //! An entry may be dropped only once its effect is durable in the state machine. A compaction
-//! therefore has two steps: request a sync from the applier, then truncate the log.
+//! therefore has two steps: request a flush from the applier, then truncate the log.
 //!
 //! A *repair* drops all applied entries because one of them is unreadable; lagging peers then get a
 //! snapshot. The disk may have corrupted the state machine too, so the applier first verifies it.
@@ -80,8 +80,8 @@ pub(super) struct Compactor {
     started_at_index: u64,
     /// A compaction to start regardless of the entry count.
     requested: Option<Cause>,
-    /// The compaction that waits for the applier to sync.
-    syncing: Option<Cause>,
+    /// The compaction that waits for the applier's flush.
+    flushing: Option<Cause>,
     repair: Option<Repair>,
     last_repair: Option<String>,
     next_repair: Instant,
@@ -107,7 +107,7 @@ impl Compactor {
                 truncated.saturating_add(retention.slow_follower_entries)
             },
             requested: None,
-            syncing: None,
+            flushing: None,
             repair: None,
             last_repair: None,
             next_repair: now,
@@ -120,12 +120,12 @@ impl Compactor {
     pub(crate) fn on_log_reset(&mut self, index: u64, retention: Retention) {
         self.started_at_index = index.saturating_add(retention.slow_follower_entries);
         self.requested = None;
-        self.syncing = None;
+        self.flushing = None;
         self.repair = None;
     }
 
     pub(crate) fn awaits_applier(&self) -> bool {
-        self.syncing.is_some() || self.repair.is_some()
+        self.flushing.is_some() || self.repair.is_some()
     }
 
     /// Describes the last corruption that was repaired since the member started.
@@ -200,7 +200,7 @@ impl Compactor {
     /// Schedules dropping all applied entries. Does nothing if another compaction is already
     /// requested or in progress.
     pub(crate) fn request_drop_applied(&mut self) {
-        if self.syncing.is_none() {
+        if self.flushing.is_none() {
             self.requested.get_or_insert(Cause::UnwantedEntry);
         }
     }
@@ -234,13 +234,13 @@ impl Compactor {
         Ok(())
     }
 
-    /// Starts a compaction if one is due. On true, the caller must have the applier sync.
+    /// Starts a compaction if one is due. On true, the caller must have the applier flush.
     /// `is_corrupt` tells whether the state machine is known to be corrupt.
     pub(crate) fn start(&mut self, progress: &ApplyProgress, is_corrupt: bool) -> bool {
         // Beside a corrupt state machine, the log may hold the last intact copy of a write.
         let is_held = is_corrupt || self.repair.is_some();
         let is_oversized = self.log_bytes > self.log_bytes_max;
-        if self.syncing.is_some() || (is_held && !is_oversized) {
+        if self.flushing.is_some() || (is_held && !is_oversized) {
             return false;
         }
 
@@ -253,14 +253,14 @@ impl Compactor {
             is_due.then_some(Cause::Interval)
         };
 
-        self.syncing = self.requested.take().or(scheduled);
-        if self.syncing.is_some() {
+        self.flushing = self.requested.take().or(scheduled);
+        if self.flushing.is_some() {
             self.started_at_index = progress.applied;
         }
-        self.syncing.is_some()
+        self.flushing.is_some()
     }
 
-    /// Truncates the log once the applier has synced.
+    /// Truncates the log once the applier's flush has finished.
     pub(crate) fn finish<L: LogStore>(
         &mut self,
         log: &mut LogView<L>,
@@ -288,14 +288,14 @@ impl Compactor {
         Ok(())
     }
 
-    /// Returns the last index to drop, if the applier has synced.
+    /// Returns the last index to drop, if the applier's flush has finished.
     fn take_target(&mut self, progress: &ApplyProgress, limits: PeerLimits) -> Option<u64> {
-        if progress.synced < self.started_at_index {
+        if progress.flush_finished_for < self.started_at_index {
             return None;
         }
 
-        let keep = match self.syncing.take()? {
-            Cause::UnwantedEntry => return Some(progress.synced),
+        let keep = match self.flushing.take()? {
+            Cause::UnwantedEntry => return Some(progress.flushed),
             Cause::Size => progress
                 .retention
                 .slow_follower_entries
@@ -304,7 +304,7 @@ impl Compactor {
         };
 
         // Keep the entries that peers still need, unless the log has grown too large for that.
-        let mut target = progress.synced.checked_sub(keep)?;
+        let mut target = progress.flushed.checked_sub(keep)?;
         if self.log_bytes <= self.log_bytes_max {
             target = target.min(limits.followers);
         }
@@ -343,18 +343,19 @@ mod tests {
         Compactor::new(truncated, RETENTION, LOG_BYTES_MAX, Instant::now())
     }
 
-    /// Returns the progress of an applier that has applied and synced up to `index`.
+    /// Returns the progress of an applier that has applied and flushed up to `index`.
     fn at(index: u64) -> ApplyProgress {
         ApplyProgress {
             applied: index,
-            synced: index,
+            flush_finished_for: index,
+            flushed: index,
             retention: RETENTION,
             ..ApplyProgress::default()
         }
     }
 
     #[test]
-    fn compacts_once_per_interval_after_a_sync() {
+    fn compacts_once_per_interval_after_a_flush() {
         let mut compactor = compactor(0);
         assert!(!compactor.start(&at(8), false));
         assert!(compactor.start(&at(9), false));
@@ -364,6 +365,18 @@ mod tests {
         // The interval counts from index 9, where the last compaction started.
         assert!(!compactor.start(&at(17), false));
         assert!(compactor.start(&at(18), false));
+    }
+
+    #[test]
+    fn entries_that_a_flush_has_missed_are_kept() {
+        let mut compactor = compactor(0);
+        let progress = ApplyProgress {
+            flushed: 5,
+            ..at(9)
+        };
+        assert!(compactor.start(&progress, false));
+        assert_eq!(compactor.take_target(&progress, PeerLimits::NONE), Some(3));
+        assert!(compactor.start(&at(18), false), "the schedule goes on");
     }
 
     #[test]

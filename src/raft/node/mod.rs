@@ -699,7 +699,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Re-encrypts the raft log. If it is too large, first compacts it, at most up to `durable`,
-    /// the last index that the store has synced.
+    /// the last index that the store has flushed.
     fn reseal(&mut self, ring: &DekRing, durable: u64) -> Result<Option<u64>, DiskError> {
         let slow_follower_entries = self.shared.inbox.retention().slow_follower_entries;
         let durable = durable.min(self.apply.applied());
@@ -1221,7 +1221,7 @@ impl<L: LogStore> Node<L> {
 
         let is_corrupt = (self.corruption_check)().is_some();
         if self.compactor.start(progress, is_corrupt) {
-            self.apply.send(ApplyTask::Sync)?;
+            self.apply.send(ApplyTask::Flush)?;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use super::read::Backup;
 use super::retention::PartialLock;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{
-    ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, TableFile, active,
+    ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, TableFile, active, remove_wal,
 };
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
@@ -301,11 +301,7 @@ fn prepare_checkpoint(
     drop(db);
 
     // A restore will find no WAL, so check now that the database is complete without one.
-    for file in files::children(database).map_err(BackupError::io("list", database))? {
-        if file.extension().is_some_and(|extension| extension == "log") {
-            fs::remove_file(&file).map_err(BackupError::io("remove", &file))?;
-        }
-    }
+    remove_wal(database)?;
     let db = open_checkpoint(database, ring)?;
     if db.applied()?.index != applied {
         return Err(DbError::LostWrites(database.display().to_string()).into());

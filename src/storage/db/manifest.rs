@@ -1,9 +1,10 @@
 //! Checks of RocksDB's manifest, which lists the files of a database.
 //!
-//! RocksDB takes a truncated manifest for that of an earlier state. Usually it then misses a WAL.
-//! But when it opens a database, it lists each family's new table file separately, and deletes a WAL
-//! that it does not track. A cut between those records would lose the rows of some families, but not
-//! the applied index. So the file `OPENED` holds the length of the manifest after each opening.
+//! RocksDB takes a truncated manifest for that of an earlier state. That is usually a consistent
+//! state, from which the raft log is replayed or which that log shows to be too old. But when
+//! RocksDB opens a database, it lists each family's new table file separately. A cut between those
+//! records would lose the rows of some families, but not the applied index. So the file `OPENED`
+//! holds the length of the manifest after each opening.
 
 use std::fs::{self, File};
 use std::io;

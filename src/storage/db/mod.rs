@@ -6,15 +6,13 @@
 //!
 //! The WAL is named `*.log`, so a cleanup job may delete it. Two rules make that harmless. All
 //! column families are flushed atomically, so the table files alone are a consistent state. And
-//! [`Db::flush_for_log_compaction`] precedes each compaction of the raft log, so that log has every
-//! write that the table files lack.
+//! the raft log is compacted only up to the index that [`Db::flush_for_log_compaction`] returns, so
+//! that log has every write that the table files lack.
 //!
-//! During a flush, RocksDB's manifest lists the WAL files that are being replaced. If such a file
-//! is missing or corrupt after a crash, the database does not open.
-//!
-//! RocksDB can still lose writes and keep later ones, for example if its manifest is truncated. So
-//! each batch puts a key with its own number and deletes the previous batch's key. If a batch is
-//! lost and a later one is kept, two such keys remain, which [`Db::open`] detects.
+//! RocksDB can lose writes and keep later ones, for example if the older of two WAL files is missing
+//! after a crash during a flush. So each batch puts a key with its own number and deletes the
+//! previous batch's key. If a batch is lost and a later one is kept, two such keys remain. A gap in
+//! the WAL is repaired by dropping the WAL, and a gap in the table files is corruption.
 //!
 //! Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB compression is
 //! enabled only for indexes.
@@ -34,7 +32,6 @@ pub(super) mod view;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -47,12 +44,13 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
-use super::dir::{files, state_dir};
+use super::dir::files;
+use super::dir::state_dir::{self, StateDirError};
 use super::failure::FailureKind;
 use super::log::LogPosition;
 use error::rocksdb_error;
 use lease::PathLease;
-use options::{database_options, family_descriptors};
+use options::{database_options, family_descriptors, read_only_options};
 
 pub(crate) use error::DbError;
 pub use options::DbOptions;
@@ -153,8 +151,6 @@ pub struct Db {
     /// The failure of a WAL append. RocksDB answers a sync of that file with an error that hides
     /// the cause and stops all writes for good, so the database must be reopened.
     wal_error: OnceLock<DbError>,
-    /// True if a flush was put off for lack of space, so that the raft log may not cover the WAL.
-    flush_is_deferred: AtomicBool,
     /// The number of the last write batch. Locked during a write.
     last_batch: Mutex<u64>,
     /// The first corruption that a read has found.
@@ -174,13 +170,50 @@ pub struct Db {
 enum OpenMode {
     Create,
     ReadWrite,
-    ReadOnly,
+    ReadOnly(Wal),
     /// Writable, but never compacted. A repair only guesses the order of the table files, so a
     /// compaction could drop a deletion that is still needed.
     Repaired,
     /// Writable, but never compacted. The files of a checkpoint are hard links, which take no space
     /// until a compaction rewrites them.
     Scratch,
+}
+
+/// The treatment of the WAL by a read-only open.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wal {
+    Replay,
+    Ignore,
+}
+
+/// The result of [`Db::probe`]: a database that is known to open.
+pub(super) struct Probed {
+    path: PathBuf,
+    /// The last entry that the opened database will have applied.
+    pub applied: LogPosition,
+    has_wal_gap: bool,
+    lease: Option<PathLease>,
+}
+
+impl Probed {
+    /// Opens the database for reading and writing.
+    pub(super) fn open(self, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
+        let path = &self.path;
+        if self.has_wal_gap {
+            tracing::warn!(path = %path.display(), "dropping the database's incomplete WAL");
+            remove_wal(path)?;
+        }
+
+        let settings = |db: &DB| Settings::read(db, path, ring);
+        let db = Db::open_in(OpenMode::ReadWrite, path, self.lease, options, settings)?;
+        *db.last_batch.lock() = db.check_batches()?;
+
+        if let Err(error) = manifest::record_length(path) {
+            tracing::warn!(%error, "cannot record the length of the database's manifest");
+        }
+        db.write_salt_file()?;
+        Ok(db)
+    }
 }
 
 /// The settings that are chosen when a database is created and stored in its `meta` records.
@@ -264,7 +297,9 @@ impl Db {
             hasher: IndexHasher::new(&index_key),
         };
 
-        let db = Db::open_in(OpenMode::Create, path, options, |_| Ok(settings))?;
+        let lease = PathLease::acquire(path);
+        state_dir::create_dir(path)?;
+        let db = Db::open_in(OpenMode::Create, path, lease, options, |_| Ok(settings))?;
         let mut changes = db.changes();
         changes.put(ColumnFamily::Meta, meta::SALT, &salt);
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
@@ -277,34 +312,38 @@ impl Db {
 
     /// Opens an existing database for reading and writing.
     pub fn open(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
-        let settings = |db: &DB| Settings::read(db, path, ring);
-        let db = Db::open_in(OpenMode::ReadWrite, path, options, settings)?;
-        *db.last_batch.lock() = db.check_batches()?;
-
-        if let Err(error) = manifest::record_length(path) {
-            tracing::warn!(%error, "cannot record the length of the database's manifest");
-        }
-        db.write_salt_file()?;
-        Ok(db)
+        Db::probe(path, ring, options)?.open(ring, options)
     }
 
     /// Opens a checkpoint for writes that will be discarded with it. It must not be opened again.
     pub(crate) fn open_scratch(path: &Path, ring: &DekRing) -> Result<Db, DbError> {
         let settings = |db: &DB| Settings::read(db, path, ring);
-        Db::open_in(OpenMode::Scratch, path, &DbOptions::default(), settings)
+        let lease = PathLease::acquire(path);
+        Db::open_in(
+            OpenMode::Scratch,
+            path,
+            lease,
+            &DbOptions::default(),
+            settings,
+        )
     }
 
-    /// Returns the last applied entry of a database, or the reason why it does not open, without
-    /// changing it. [`Db::open`] deletes the files that a damaged manifest or WAL does not lead to.
+    /// Checks that a database opens, without changing it. A writable open deletes the files that a
+    /// damaged manifest or WAL does not lead to.
     pub(super) fn probe(
         path: &Path,
         ring: &DekRing,
         options: &DbOptions,
-    ) -> Result<LogPosition, DbError> {
-        let _lease = PathLease::acquire(path);
+    ) -> Result<Probed, DbError> {
+        let lease = PathLease::acquire(path);
         let db = Db::open_read_only(path, ring, options)?;
         db.check_batches()?;
-        db.applied()
+        Ok(Probed {
+            path: path.to_owned(),
+            applied: db.applied()?,
+            has_wal_gap: db.mode == OpenMode::ReadOnly(Wal::Ignore),
+            lease,
+        })
     }
 
     /// Opens the result of [`repair::repair_copy`], in which any record may be missing or outdated.
@@ -315,7 +354,14 @@ impl Db {
             }
             settings => settings,
         };
-        let db = Db::open_in(OpenMode::Repaired, path, &DbOptions::default(), settings)?;
+        let lease = PathLease::acquire(path);
+        let db = Db::open_in(
+            OpenMode::Repaired,
+            path,
+            lease,
+            &DbOptions::default(),
+            settings,
+        )?;
         if db.applied().is_err() {
             let mut changes = db.changes();
             changes.put_record(meta::APPLIED, &LogPosition::default())?;
@@ -336,54 +382,43 @@ impl Db {
         Ok(())
     }
 
-    /// Opens a database without modifying its directory, even on a read-only mount.
+    /// Opens a database without modifying its directory, even on a read-only mount. A WAL with a
+    /// gap is ignored.
     pub(crate) fn open_read_only(
         path: &Path,
         ring: &DekRing,
         options: &DbOptions,
     ) -> Result<Db, DbError> {
         let settings = |db: &DB| Settings::read(db, path, ring);
-        Db::open_in(OpenMode::ReadOnly, path, options, settings)
+        let open = |wal| Db::open_in(OpenMode::ReadOnly(wal), path, None, options, settings);
+        let db = open(Wal::Replay)?;
+
+        // If the table files do not open on their own either, `check_batches` reports the gap.
+        if matches!(db.read_last_batch(), Err(DbError::LostWrites(_)))
+            && let Ok(flushed) = open(Wal::Ignore)
+            && flushed.read_last_batch().is_ok()
+        {
+            return Ok(flushed);
+        }
+        Ok(db)
     }
 
     /// Opens or creates a database. `settings` runs once RocksDB is open, to read or initialize its
-    /// settings.
+    /// settings. A writable database needs the `lease` of its path.
     fn open_in(
         mode: OpenMode,
         path: &Path,
+        lease: Option<PathLease>,
         options: &DbOptions,
         settings: impl FnOnce(&DB) -> Result<Settings, DbError>,
     ) -> Result<Db, DbError> {
-        const FAIL_IF_WAL_EXISTS: bool = false;
-        let is_writable = mode != OpenMode::ReadOnly;
-        let lease = is_writable.then(|| PathLease::acquire(path)).flatten();
-
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        let auto_compact = !matches!(mode, OpenMode::Repaired | OpenMode::Scratch);
-        let families = family_descriptors(options, &cache, auto_compact);
-        let mut db_options = database_options(options);
-        let is_new = mode == OpenMode::Create;
-        if is_new {
-            state_dir::create_dir(path)?;
-            db_options.create_if_missing(true);
-            db_options.create_missing_column_families(true);
-            db_options.set_error_if_exists(true);
-        }
-
-        let db = if is_writable {
-            DB::open_cf_descriptors(&db_options, path, families)
-        } else {
-            DB::open_cf_descriptors_read_only(&db_options, path, families, FAIL_IF_WAL_EXISTS)
-        };
-        let operation = if is_new { "create" } else { "open" };
-        let db = db.map_err(|error| rocksdb_error(operation, path, error))?;
-
+        let db = open_rocksdb(mode, path, options, &cache)?;
         Ok(Db {
             settings: settings(&db)?,
             db,
             path: path.to_owned(),
             wal_error: OnceLock::new(),
-            flush_is_deferred: AtomicBool::new(false),
             last_batch: Mutex::new(0),
             corruption: OnceLock::new(),
             cache,
@@ -399,7 +434,11 @@ impl Db {
         if let Some(file) = manifest::find_truncated(&self.path) {
             return Err(DbError::TruncatedManifest(file.display().to_string()));
         }
+        self.read_last_batch()
+    }
 
+    /// Returns the number of the last write batch. Fails if there is a gap before it.
+    fn read_last_batch(&self) -> Result<u64, DbError> {
         let mut options = ReadOptions::default();
         options.set_iterate_range(PrefixRange(meta::BATCH));
         let family = self.family(ColumnFamily::Meta);
@@ -423,7 +462,7 @@ impl Db {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.mode == OpenMode::ReadOnly
+        matches!(self.mode, OpenMode::ReadOnly(_))
     }
 
     /// Deletes the [`meta::INSTALLING`] record. Call it once the raft log is durably reset.
@@ -588,39 +627,30 @@ impl Db {
             .map_err(|error| rocksdb_error("flush", &self.path, error))
     }
 
-    /// Makes everything written so far durable in SST files, so that the raft log can drop it.
+    /// Flushes the database if the disk has room for that. Returns an index up to which all entries
+    /// are in the table files, so that the raft log can drop them.
     ///
-    /// If the disk has no room for those files, the WAL is only synced, and the flush is deferred.
-    /// A failed flush would stop all writes, whereas compacting the raft log frees space.
-    pub fn flush_for_log_compaction(&self) -> Result<(), DbError> {
-        self.sync_wal()?;
-
-        if self.has_room_to_flush() {
-            return self.flush();
-        }
-        tracing::warn!("deferring a flush of the database for lack of space");
-        self.flush_is_deferred.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Makes up for a deferred flush if there is room now. Call it every few seconds.
-    pub(crate) fn retry_deferred_flush(&self) {
-        if !self.flush_is_deferred.load(Ordering::Relaxed) || !self.has_room_to_flush() {
-            return;
-        }
-
-        self.flush_is_deferred.store(false, Ordering::Relaxed);
-        if let Err(error) = self.flush() {
-            tracing::warn!(%error, "cannot flush the database");
-            self.flush_is_deferred.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns false if the disk is known to be too full for a flush. A deleted WAL counts as
-    /// empty, so a flush is never deferred once the memtables are the only copy.
-    fn has_room_to_flush(&self) -> bool {
+    /// A failed flush would stop all writes. On a nearly full disk the raft log therefore keeps the
+    /// entries since RocksDB's last flush, which [`DbOptions::wal_bytes`] limits.
+    pub fn flush_for_log_compaction(&self) -> Result<u64, DbError> {
         let wal_bytes = files::total_file_bytes(&self.path, ".log");
-        state_dir::free_bytes(&self.path).unwrap_or(u64::MAX) >= 2 * wal_bytes
+        if state_dir::free_bytes(&self.path).is_ok_and(|free| free < 2 * wal_bytes) {
+            tracing::warn!("skipping a flush of the database for lack of space");
+            return self.read_flushed_index();
+        }
+
+        let applied = self.applied()?;
+        self.flush()?;
+        Ok(applied.index)
+    }
+
+    /// Reads the applied index from the table files alone.
+    fn read_flushed_index(&self) -> Result<u64, DbError> {
+        let mode = OpenMode::ReadOnly(Wal::Ignore);
+        let tables = open_rocksdb(mode, &self.path, &self.options, &self.cache)?;
+        let bytes = required_meta(&tables, &self.path, meta::APPLIED)?;
+        let applied: LogPosition = decode_record(&self.path, meta::APPLIED, &bytes)?;
+        Ok(applied.index)
     }
 
     /// Creates a checkpoint in the new directory `target`, using hard links where possible.
@@ -657,8 +687,8 @@ impl Db {
     /// others. The copy of the salt is included so that a damaged backup can be salvaged.
     pub(super) fn files_to_back_up(&self) -> Result<Vec<PathBuf>, DbError> {
         let current = self.path.join("CURRENT");
-        let manifest = manifest::current(&self.path)
-            .map_err(|error| state_dir::StateDirError::read(&current, error))?;
+        let manifest =
+            manifest::current(&self.path).map_err(|error| StateDirError::read(&current, error))?;
 
         let mut paths = vec![current, manifest, self.path.join(SALT_FILE)];
         paths.extend(self.table_files()?.into_iter().map(|file| file.path));
@@ -748,12 +778,11 @@ impl Db {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        if !matches!(self.mode, OpenMode::ReadOnly | OpenMode::Scratch)
+        if !matches!(self.mode, OpenMode::ReadOnly(_) | OpenMode::Scratch)
             && let Err(error) = self.sync_wal()
         {
             tracing::warn!(%error, "cannot sync database on close");
         }
-        self.retry_deferred_flush();
         self.db.cancel_all_background_work(true);
     }
 }
@@ -834,6 +863,53 @@ impl<'a> Changes<'a> {
         fail::fail_point!("db::after_write");
         Ok(())
     }
+}
+
+/// Opens or creates the RocksDB instance at `path`.
+fn open_rocksdb(
+    mode: OpenMode,
+    path: &Path,
+    options: &DbOptions,
+    cache: &Cache,
+) -> Result<DB, DbError> {
+    const FAIL_IF_WAL_EXISTS: bool = false;
+    let auto_compact = !matches!(mode, OpenMode::Repaired | OpenMode::Scratch);
+    let families = family_descriptors(options, cache, auto_compact);
+
+    match mode {
+        OpenMode::Create => {
+            let mut db_options = database_options(options);
+            db_options.create_if_missing(true);
+            db_options.create_missing_column_families(true);
+            db_options.set_error_if_exists(true);
+            DB::open_cf_descriptors(&db_options, path, families)
+                .map_err(|error| rocksdb_error("create", path, error))
+        }
+        OpenMode::ReadWrite | OpenMode::Repaired | OpenMode::Scratch => {
+            DB::open_cf_descriptors(&database_options(options), path, families)
+                .map_err(|error| rocksdb_error("open", path, error))
+        }
+        OpenMode::ReadOnly(wal) => {
+            let mut db_options = read_only_options(options);
+            if wal == Wal::Ignore {
+                // RocksDB replays every WAL file that it finds, and the parent directory has none.
+                db_options.set_wal_dir(files::parent_of(path));
+            }
+            DB::open_cf_descriptors_read_only(&db_options, path, families, FAIL_IF_WAL_EXISTS)
+                .map_err(|error| rocksdb_error("open", path, error))
+        }
+    }
+}
+
+/// Deletes the WAL of a closed database, which reverts it to its last flush.
+pub(super) fn remove_wal(path: &Path) -> Result<(), StateDirError> {
+    for file in files::children(path).map_err(|error| StateDirError::read(path, error))? {
+        if file.extension().is_some_and(|extension| extension == "log") {
+            std::fs::remove_file(&file)
+                .map_err(|error| StateDirError::io("remove", &file, error))?;
+        }
+    }
+    state_dir::sync_dir(path)
 }
 
 /// Reads a `meta` value that every database has.

@@ -40,8 +40,6 @@ const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 /// Builds the database-wide options.
 pub(super) fn database_options(options: &DbOptions) -> Options {
     let mut db = Options::default();
-    // Without this, RocksDB silently ignores a missing or truncated WAL that had been synced.
-    db.set_track_and_verify_wals_in_manifest(true);
     // Without this, the table files of different families are consistent only with the WAL.
     db.set_atomic_flush(true);
     db.set_paranoid_checks(true);
@@ -63,6 +61,17 @@ pub(super) fn database_options(options: &DbOptions) -> Options {
     // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
     db.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
+    db
+}
+
+/// Builds the database-wide options for a read-only open.
+pub(super) fn read_only_options(options: &DbOptions) -> Options {
+    let mut db = database_options(options);
+    // Versions before 0.7 flushed the families separately, and listed in the manifest the WAL files
+    // without which the families disagree. This option checks that those files are complete. A
+    // writable open replays them and clears the list, because the raft log covers any later WAL.
+    // Without the option, a read-only open would try to clear the list too, and crash.
+    db.set_track_and_verify_wals_in_manifest(true);
     db
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::storage::crypto::seal::{Dek, SealError};
+use crate::storage::dir::quarantine::copy_files;
 use crate::storage::testutil::ring;
 
 fn keys(rows: &mut Rows<'_>) -> Vec<Vec<u8>> {
@@ -104,11 +105,7 @@ fn table_files_are_consistent_without_the_wal_after_an_automatic_flush() {
     db.db.wait_for_compact(&Default::default()).unwrap();
     drop(db);
 
-    for file in files::children(&path).unwrap() {
-        if file.extension() == Some("log".as_ref()) {
-            std::fs::remove_file(file).unwrap();
-        }
-    }
+    remove_wal(&path).unwrap();
     assert_eq!(
         count_batches(Db::open(&path, &ring(), &options).unwrap()),
         1
@@ -116,22 +113,66 @@ fn table_files_are_consistent_without_the_wal_after_an_automatic_flush() {
 }
 
 #[test]
-fn deferred_flush_is_made_up_for_before_closing() {
+fn flushed_index_omits_the_entries_in_the_wal() {
+    let temp = tempfile::tempdir().unwrap();
+    let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
+    let apply = |index| {
+        let mut changes = db.changes();
+        let position = LogPosition { index, term: 1 };
+        changes.put_record(meta::APPLIED, &position).unwrap();
+        changes.commit_synced().unwrap();
+    };
+
+    apply(4);
+    assert_eq!(db.flush_for_log_compaction().unwrap(), 4);
+    apply(5);
+    assert_eq!(db.read_flushed_index().unwrap(), 4);
+}
+
+#[test]
+fn crash_during_a_flush_needs_neither_wal_file() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
     put_in_all_families(&db, 0);
-    db.flush_is_deferred.store(true, Ordering::Relaxed);
+    db.flush().unwrap();
+    put_in_all_families(&db, 1);
 
-    for file in files::children(&path).unwrap() {
-        if file.extension() == Some("log".as_ref()) {
-            std::fs::remove_file(file).unwrap();
+    // A crash just before the second flush is recorded leaves the files from before that flush, and
+    // the WAL that it has started.
+    let image = temp.path().join("image");
+    copy_files(&path, &image).unwrap();
+    let old_wal = newest_wal_name(&path);
+    db.flush().unwrap();
+    put_in_all_families(&db, 2);
+    let new_wal = newest_wal_name(&path);
+    std::fs::copy(path.join(&new_wal), image.join(&new_wal)).unwrap();
+
+    for (deleted, batches) in [
+        (vec![], 3),
+        (vec![&new_wal], 2),
+        (vec![&old_wal], 1),
+        (vec![&old_wal, &new_wal], 1),
+    ] {
+        let scratch = tempfile::tempdir().unwrap();
+        let copy = scratch.path().join("db");
+        copy_files(&image, &copy).unwrap();
+        for name in &deleted {
+            std::fs::remove_file(copy.join(name)).unwrap();
         }
-    }
-    drop(db);
 
-    let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
-    assert_eq!(count_batches(db), 1);
+        let read_only = Db::open_read_only(&copy, &ring(), &DbOptions::default()).unwrap();
+        assert_eq!(count_batches(read_only), batches, "{deleted:?}");
+        let db = Db::open(&copy, &ring(), &DbOptions::default()).unwrap();
+        assert_eq!(count_batches(db), batches, "{deleted:?}");
+    }
+}
+
+/// Returns the name of the newest WAL file.
+fn newest_wal_name(database: &Path) -> std::ffi::OsString {
+    let mut files = files::children(database).unwrap();
+    files.retain(|file| file.extension() == Some("log".as_ref()));
+    files.iter().max().unwrap().file_name().unwrap().to_owned()
 }
 
 /// Versions before 0.7 flushed the families separately.
@@ -139,8 +180,17 @@ fn deferred_flush_is_made_up_for_before_closing() {
 fn families_agree_or_open_fails_after_a_partial_flush() {
     let temp = tempfile::tempdir().unwrap();
     let (path, options) = (temp.path().join("db"), DbOptions::default());
-    let db = Db::create(&path, &ring(), &options).unwrap();
-    db.flush().unwrap();
+    let mut db = Db::create(&path, &ring(), &options).unwrap();
+
+    // Reopen RocksDB with the options of those versions. It must be closed first.
+    db.db = DB::open_default(temp.path().join("placeholder")).unwrap();
+    let mut old_options = database_options(&options);
+    old_options.set_atomic_flush(false);
+    old_options.set_track_and_verify_wals_in_manifest(true);
+    let families = family_descriptors(&options, &db.cache, true);
+    db.db = DB::open_cf_descriptors(&old_options, &path, families).unwrap();
+    manifest::record_length(&path).unwrap();
+
     for index in 0..30 {
         put_in_all_families(&db, index);
         match index {
@@ -156,16 +206,18 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     files.sort();
     // Opens a copy in which `changed` has other content, or is missing.
     let open_with = |changed: &Path, content: Option<&[u8]>| {
-        let copy = tempfile::tempdir().unwrap();
+        let scratch = tempfile::tempdir().unwrap();
+        let copy = scratch.path().join("db");
+        std::fs::create_dir(&copy).unwrap();
         for file in &files {
-            let target = copy.path().join(file.file_name().unwrap());
+            let target = copy.join(file.file_name().unwrap());
             if file != changed {
                 std::fs::copy(file, target).unwrap();
             } else if let Some(content) = content {
                 std::fs::write(target, content).unwrap();
             }
         }
-        let db = Db::open(copy.path(), &ring(), &options);
+        let db = Db::open(&copy, &ring(), &options);
         db.map(count_batches).map_err(|error| error.kind())
     };
 
@@ -196,7 +248,12 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     let content = std::fs::read(&manifest).unwrap();
     for length in (0..content.len()).step_by(20) {
         let outcome = open_with(&manifest, Some(&content[..length]));
-        assert!(matches!(outcome, Ok(30) | Err(_)), "{length}: {outcome:?}");
+        // Without the first flush, the WAL has a gap and is dropped. The raft log then either has
+        // all entries, or shows that the database is too old.
+        assert!(
+            matches!(outcome, Ok(0 | 30) | Err(_)),
+            "{length}: {outcome:?}"
+        );
     }
 }
 
@@ -233,7 +290,7 @@ fn writes_and_safety_options_survive_reopen() {
         .collect();
     assert!(!options.is_empty());
     for text in options {
-        assert!(text.contains("track_and_verify_wals_in_manifest=true"));
+        assert!(text.contains("track_and_verify_wals_in_manifest=false"));
         assert!(text.contains("atomic_flush=true") && text.contains("paranoid_checks=true"));
         assert!(text.contains(&format!("rocksdb_version={ROCKSDB_VERSION}\n")));
         // Each family has the pinned table format, and so has the default family.

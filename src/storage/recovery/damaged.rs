@@ -92,7 +92,7 @@ fn find_database(
     }
 
     let applied = |path: &PathBuf| {
-        Db::probe(path, ring, &DbOptions::default()).map_or(0, |applied| applied.index)
+        Db::probe(path, ring, &DbOptions::default()).map_or(0, |db| db.applied.index)
     };
     let latest = unused_databases(dir).into_iter().max_by_key(applied);
     let latest = latest.ok_or_else(|| missing_database_error(dir))?;

@@ -21,7 +21,7 @@ use raft_engine::env::FileSystem;
 use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
-use super::db::{Db, DbError, DbOptions, meta};
+use super::db::{Db, DbError, DbOptions, Probed, meta};
 use super::dir::ballast;
 use super::dir::files::{children, if_exists, total_file_bytes};
 use super::dir::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
@@ -127,10 +127,11 @@ impl RaftStores {
         snapshot::install_at_startup(dir, ring, &options.db)?;
 
         // Read the database without changing it, to learn which log entries must be intact.
-        let applied = match active_database(dir)? {
-            Some(path) => Db::probe(&path, ring, &options.db)?,
-            None => LogPosition::default(),
+        let probed = match active_database(dir)? {
+            Some(path) => Some(Db::probe(&path, ring, &options.db)?),
+            None => None,
         };
+        let applied = probed.as_ref().map(|db| db.applied).unwrap_or_default();
         prepare_log_files(dir, applied.index)?;
         let (mut log, watermark) = open_log(dir, ring, options, applied)?;
 
@@ -140,8 +141,8 @@ impl RaftStores {
             check_database_reaches_log(applied, log.last_compacted())
                 .map_err(|rejection| validation_error(dir, rejection))?;
         }
-        let db = match open_db(dir, ring, &options.db)? {
-            Some(db) => db,
+        let db = match probed {
+            Some(probed) => open_db(dir, probed, ring, &options.db)?,
             // The watermark is created after the database, so it proves that a database existed.
             // That database's files must not be overwritten.
             None if log.identity().is_some() || dir.raft_watermark().exists() => {
@@ -475,15 +476,13 @@ pub(super) fn unused_databases(dir: &StateDir) -> Vec<PathBuf> {
 /// Opens the active database and removes any others left by an interrupted install.
 fn open_db(
     dir: &StateDir,
+    probed: Probed,
     ring: &DekRing,
     options: &DbOptions,
-) -> Result<Option<Arc<Db>>, OpenError> {
-    let Some(path) = active_database(dir)? else {
-        return Ok(None);
-    };
-    let db = Db::open(&path, ring, options)?;
-    remove_databases_except(dir, Some(&path))?;
-    Ok(Some(Arc::new(db)))
+) -> Result<Arc<Db>, OpenError> {
+    let db = probed.open(ring, options)?;
+    remove_databases_except(dir, Some(db.path()))?;
+    Ok(Arc::new(db))
 }
 
 /// Creates the first database, removing partial attempts.

@@ -590,10 +590,9 @@ impl Store {
         Ok(self.db().sync_wal()?)
     }
 
-    /// Writes everything that was applied so far to table files. Call it before the raft log drops
-    /// those entries. On a full disk it only syncs them; see [`Db::flush_for_log_compaction`].
+    /// Writes everything that was applied so far to table files, so that it needs no WAL.
     pub fn flush(&self) -> Result<(), StoreError> {
-        Ok(self.db().flush_for_log_compaction()?)
+        Ok(self.db().flush()?)
     }
 
     /// Compacts the database if worthwhile and returns whether it did. Blocks.

@@ -2,7 +2,7 @@
 //!
 //! RocksDB compacts in response to the volume of writes. Deletions are tiny, so on a quiet cluster
 //! their space would never be freed. This task therefore runs *passes* that compact the database
-//! explicitly ([`Store::reclaim_space`]). It also retries a flush that a full disk has deferred.
+//! explicitly ([`Store::reclaim_space`]).
 
 use std::time::{Duration, Instant};
 
@@ -26,9 +26,6 @@ pub(crate) async fn run(store: Store, stop: CancellationToken) {
     let mut index_at_last_pass = 0;
     let mut next_pass_at = Instant::now();
     while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await {
-        let db = store.db();
-        blocking(move || db.retry_deferred_flush()).await;
-
         let previous_index = std::mem::replace(&mut applied_index, store.applied());
         let start = Instant::now();
         if applied_index == index_at_last_pass

@@ -89,7 +89,7 @@ fn raft_log_covers_a_deleted_wal() {
     for index in 1..=10 {
         apply(&stores, index);
     }
-    stores.db.flush_for_log_compaction().unwrap();
+    assert_eq!(stores.db.flush_for_log_compaction().unwrap(), 10);
     stores.log.compact(10).unwrap();
     append(&mut stores, 11);
     apply(&stores, 11);
