@@ -56,7 +56,7 @@ Examples:
 Exit status:
   0  success
   1  invalid arguments, or the directory cannot be opened
-  2  corrupt or unreadable data (inspect: a manager could not run, or a restore would fail)
+  2  corrupt or unreadable data (inspect: a manager could not write, or a restore would fail)
   3  the directories differ (diff)
 
 A backup can be used in place of a state directory, but has no raft log. An encrypted one needs

@@ -101,6 +101,10 @@ async fn returning_majority_is_fenced_until_it_rejoins() {
 
     for (node, advice) in nodes.iter_mut().zip(advice) {
         node.stop();
+        let inspection = swarm_db("inspect", &[&node.state_dir()]);
+        assert_contains(&output_text(&inspection), "intact, but fenced");
+        assert_eq!(inspection.status.code(), Some(2));
+
         follow(node, &advice, "swarm-db rejoin");
         node.start_and_wait_for_socket();
     }

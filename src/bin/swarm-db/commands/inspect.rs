@@ -37,8 +37,8 @@ pub struct Args {
     limit: usize,
 }
 
-/// Prints the report. Succeeds if a manager can run on the directory, or the backup can be
-/// restored.
+/// Prints the report. Succeeds if a manager would start on the directory and accept writes, or the
+/// backup can be restored.
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
     let mut inspection = args.read.open_with(&keys)?;
@@ -109,31 +109,34 @@ fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupSta
     }
 
     // Even with intact data, a manager may need the operator before it accepts writes.
-    if let Part::Read(LogReport {
+    let Part::Read(LogReport {
         member: Some(member),
         ..
     }) = log
-    {
-        if inspection.is_backup() {
-            startup.text = format!(
-                "restored, but not recovered yet; {}",
-                Remedy::StartRestored.advice(path)
-            );
-        } else if let Err(error) = inspection.check_space() {
-            startup.text = format!("intact, but a manager cannot start on this disk: {error}");
-        } else if is_diverged(inspection) {
-            startup.text = format!(
-                "readable, but differs from the other managers' data; {}",
-                Remedy::Rejoin(None).advice(path)
-            );
-        } else if is_fenced(inspection.dir(), member.raft_id) {
-            startup.text = format!(
-                "intact, but fenced, because the cluster was recovered without it; {}",
-                Remedy::Rejoin(None).advice(path)
-            );
-        }
+    else {
+        return startup;
+    };
+    if inspection.is_backup() {
+        // This is the expected state after a restore, so it is no failure.
+        let next = Remedy::StartRestored.advice(path);
+        startup.text = format!("restored, but not recovered yet; {next}");
+        return startup;
     }
-    startup
+
+    let rejoin = Remedy::Rejoin(None).advice(path);
+    let text = if let Err(error) = inspection.check_space() {
+        format!("intact, but a manager cannot start on this disk: {error}")
+    } else if is_diverged(inspection) {
+        format!("readable, but differs from the other managers' data; {rejoin}")
+    } else if is_fenced(inspection.dir(), member.raft_id) {
+        format!("intact, but fenced, because the cluster was recovered without it; {rejoin}")
+    } else {
+        return startup;
+    };
+    StartupStatus {
+        usable: false,
+        text,
+    }
 }
 
 /// Makes the report describe an Engine's directory instead of the temporary copy in our format.
