@@ -373,6 +373,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         epoch: 1,
         unlock_key_fingerprint: None,
         credentials: String::new(),
+        created_at: jiff::Timestamp::now(),
         address: "127.0.0.1:2377".into(),
         term: 1,
         locked: false,

@@ -74,6 +74,7 @@ impl Source {
             directory: scratch.path(),
             passphrase: None,
             locked: key.kek.key().is_some(),
+            created_at: jiff::Timestamp::now(),
         };
         let result = ByteProgress::track(|observer| {
             back_up_stopped(state.dir(), &ring, &options, observer)

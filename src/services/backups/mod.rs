@@ -12,11 +12,13 @@
 //! change by a client does so after a short delay; see `unsaved`.
 //!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
-//! is also logged and retried. So is a failed `--backup-command`; see `command`.
+//! is also logged and retried. So is a failed `--backup-command`; see `command`. Damage that a
+//! backup suffers later is found by `scrub`.
 
 mod command;
 mod layout;
 mod schedule;
+mod scrub;
 mod stopped;
 mod unprotected;
 mod unsaved;
@@ -52,6 +54,7 @@ use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_free};
 use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
 use command::{CommandError, CommandRunner, Ticket};
+use scrub::Scrubber;
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
@@ -72,6 +75,10 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing new ones, as in a directory that was mounted late.
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval for noticing that the files of a backup have changed.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest pause after the verification of a large backup.
+const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Interval between attempts to write a mirror that has failed.
 const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The free space that a backup after a deploy must leave. Doctor warns of a disk that has less.
@@ -150,6 +157,10 @@ pub(crate) struct BackupState {
     pub mirror_error: Option<String>,
     /// Whether scheduled backups had to be removed early to make room for the last backup.
     pub pruned_for_space: bool,
+    /// This manager's backups in the default directory that are known to be damaged.
+    pub damaged: Vec<PathBuf>,
+    /// Whether the mirror is known to be damaged.
+    is_mirror_damaged: bool,
     /// The path of `newest`, until it is known to be the mirror.
     unmirrored: Option<PathBuf>,
     /// The Unix time at which the layout was found to differ from that of `newest`.
@@ -210,11 +221,12 @@ impl Backups {
 
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
-            let run = futures::future::join4(
+            let run = futures::future::join5(
                 service.run_schedule(),
                 service.run_commands(),
                 service.catch_up_mirror(),
                 service.watch_unprotected(),
+                service.watch_damage(),
             );
             stop.run_until_cancelled(run).await;
             drop(service.backup_lock.lock().await);
@@ -230,6 +242,9 @@ impl Backups {
         let mut state = self.state.lock().clone();
         if state.error.is_none() {
             state.error = self.command.as_ref().and_then(CommandRunner::error);
+        }
+        if state.mirror_error.is_none() && state.is_mirror_damaged {
+            state.mirror_error = Some("its copy is damaged".to_owned());
         }
         state
     }
@@ -318,7 +333,7 @@ impl Backups {
             };
 
             backups.state.lock().running = true;
-            let result = backups.write(&directory, passphrase, &mut observe);
+            let result = backups.write(&directory, passphrase.clone(), &mut observe);
             if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
                 result
             {
@@ -328,7 +343,7 @@ impl Backups {
 
             backups.record_result(&directory, &result);
             let result = result.map(|written| {
-                let ticket = backups.follow_up(trigger, &directory, &written.path);
+                let ticket = backups.follow_up(trigger, &directory, &written.path, passphrase);
                 (written, ticket)
             });
             (result, backup_lock)
@@ -341,7 +356,13 @@ impl Backups {
 
     /// Does the work that follows a new backup at `path`. The command comes last, because it may
     /// move the backup. Blocks.
-    fn follow_up(&self, trigger: Trigger, directory: &Path, path: &Path) -> Option<Ticket> {
+    fn follow_up(
+        &self,
+        trigger: Trigger,
+        directory: &Path,
+        path: &Path,
+        passphrase: Option<Passphrase>,
+    ) -> Option<Ticket> {
         if let Some(command) = &self.command {
             command.remember(path);
         }
@@ -349,7 +370,7 @@ impl Backups {
         if let Trigger::Schedule(interval) = trigger {
             self.prune(directory, interval, path);
         }
-        self.update_mirror();
+        self.update_mirror(passphrase);
         self.changed.notify_one();
         self.command.as_ref().map(|command| command.submit(path))
     }
@@ -370,7 +391,7 @@ impl Backups {
             let guard = self.backup_lock.clone().lock_owned().await;
             let backups = self.clone();
             let update = move || {
-                backups.update_mirror();
+                backups.update_mirror(None);
                 guard
             };
             drop(blocking(update).await);
@@ -383,7 +404,9 @@ impl Backups {
 
     /// Makes the newest backup the mirror, if the pairing is complete. A failure is only recorded,
     /// because the backup itself is intact. The caller must hold `backup_lock`. Blocks.
-    fn update_mirror(&self) {
+    ///
+    /// `passphrase` is the one that a client has given for that backup, if any.
+    fn update_mirror(&self, passphrase: Option<Passphrase>) {
         if !self.options().is_paired {
             return;
         }
@@ -404,8 +427,11 @@ impl Backups {
                 ControlFlow::Continue(())
             }
         };
+        let passphrase = passphrase.or_else(|| configured_passphrase(self.options()));
         let result = match mirror::swarm_dir(&self.parts.state_dir) {
-            Ok(Some(swarm_dir)) => mirror::update(&swarm_dir, &backup, &mut observe),
+            Ok(Some(swarm_dir)) => {
+                mirror::update(&swarm_dir, &backup, passphrase.as_ref(), &mut observe)
+            }
             Ok(None) => return,
             Err(error) => Err(error),
         };
@@ -416,6 +442,7 @@ impl Backups {
                 let mut state = self.state.lock();
                 state.unmirrored = None;
                 state.mirror_error = None;
+                state.is_mirror_damaged = false;
                 return;
             }
             Err(BackupError::Cancelled) => return,
@@ -660,6 +687,43 @@ impl Backups {
                 () = self.changed.notified() => {}
                 () = rescan_due => {}
             }
+        }
+    }
+
+    /// Keeps the list of damaged backups current. Returns only if there is no backup directory.
+    ///
+    /// The work does not use the store, so a shutdown need not wait for a hanging file system.
+    async fn watch_damage(&self) {
+        let Some(directory) = &self.options().directory else {
+            return;
+        };
+        let mut scrubber = Scrubber::default();
+        loop {
+            sleep_aligned(SCRUB_INTERVAL).await;
+
+            let started = Instant::now();
+            let dir = self.parts.state_dir.view();
+            let options = self.options().clone();
+            let node_id = self.parts.node_id.clone();
+            let stop = self.stop.clone();
+            let damaged;
+            (scrubber, damaged) = blocking(move || {
+                let backups = list_own(&dir, &options, &node_id);
+                let passphrase = configured_passphrase(&options);
+                let damaged = scrubber.run_pass(&backups, passphrase.as_ref(), &stop);
+                (scrubber, damaged)
+            })
+            .await;
+
+            {
+                let (backups, mirrors): (Vec<_>, Vec<_>) = damaged
+                    .into_iter()
+                    .partition(|path| path.starts_with(directory));
+                let mut state = self.state.lock();
+                state.damaged = backups;
+                state.is_mirror_damaged = !mirrors.is_empty();
+            }
+            sleep(SCRUB_PAUSE_MAX.min(PAUSE_FACTOR * started.elapsed())).await;
         }
     }
 
@@ -909,6 +973,7 @@ impl Backups {
             locked,
             unlock_key_fingerprint: self.unlock_key_fingerprint(),
             credentials,
+            created_at: jiff::Timestamp::now(),
         };
         let plan = Plan {
             directory,
@@ -947,6 +1012,26 @@ impl Backups {
 /// Lists the backups in `directory`, oldest first.
 pub(super) async fn list(directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
     Ok(blocking(move || backup::list(&directory)).await?)
+}
+
+/// Lists a node's finished backups in the default directory, newest first, and then its mirror. A
+/// directory that cannot be listed counts as empty. Blocks.
+fn list_own(dir: &StateDir, options: &BackupOptions, node_id: &str) -> Vec<PathBuf> {
+    let mut backups = Vec::new();
+    if let Some(directory) = &options.directory {
+        backups = backup::list(directory).unwrap_or_default();
+        backups.retain(|backup| !backup.name.partial && backup.name.node_id == node_id);
+        backups.reverse();
+    }
+    if let Ok(Some(swarm_dir)) = mirror::swarm_dir(dir) {
+        backups.extend(mirror::find(&swarm_dir).unwrap_or_default());
+    }
+    backups.into_iter().map(|backup| backup.path).collect()
+}
+
+/// Returns the configured passphrase, if it is readable. A backup reports an unreadable one. Blocks.
+fn configured_passphrase(options: &BackupOptions) -> Option<Passphrase> {
+    read_passphrase(options.passphrase_file.as_ref()?).ok()
 }
 
 /// Reads a backup passphrase from a file.

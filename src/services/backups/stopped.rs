@@ -28,6 +28,8 @@ pub struct OfflineBackupOptions<'a> {
     pub passphrase: Option<&'a Passphrase>,
     /// Whether the node's key file is encrypted with an unlock key (autolock).
     pub locked: bool,
+    /// The time that the backup shows.
+    pub created_at: jiff::Timestamp,
 }
 
 /// The result of an offline backup.
@@ -58,7 +60,8 @@ pub fn back_up_stopped(
     backup::remove_partials(options.directory, &info.node_id)?;
     // The staging directory is named like a partial backup, so that the next backup removes it if
     // this one crashes. The name is backdated so that it does not collide with the real backup's.
-    let backdated = jiff::Timestamp::now() - Duration::from_secs(1);
+    let backdated = info.created_at.saturating_sub(Duration::from_secs(1));
+    let backdated = backdated.unwrap_or(jiff::Timestamp::UNIX_EPOCH);
     let name = BackupName::new(&info.node_id, backdated)?.partial();
     let staging = options.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&staging)?;
@@ -133,5 +136,6 @@ fn source_info(
         locked: options.locked,
         unlock_key_fingerprint: None,
         credentials: String::new(),
+        created_at: options.created_at,
     })
 }

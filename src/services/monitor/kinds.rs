@@ -76,7 +76,8 @@ pub(super) enum Kind {
     /// Warning, or critical below 256 MiB. Less than 1 GiB is free, or old backups had to make room
     /// for the last one.
     LowDisk,
-    /// Warning. The last attempt, or its `--backup-command`, failed.
+    /// Warning. The last attempt, or its `--backup-command`, failed, or a backup has since been
+    /// damaged.
     BackupFailed,
     /// Warning. The newest backup could not be copied to Docker's swarm directory, so
     /// [an archive of that](../backups.md#restore-an-archive-of-dockers-directory) lacks it.

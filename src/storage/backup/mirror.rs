@@ -16,14 +16,14 @@ use std::fs::{self, File};
 use std::io::{BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
-use super::cipher::CHUNK_BYTES;
+use super::cipher::{CHUNK_BYTES, Passphrase};
 use super::error::BackupError;
 use super::files::{create, read_chunk, require_reserve};
 use super::progress::{Observer, ProgressMeter, Step};
-use super::read::{ListedBackup, list};
+use super::read::{Backup, ListedBackup, list};
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
-use crate::storage::dir::state_dir::{self, FILE_MODE, StateDir};
+use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
 
 /// The name of the mirror's parent in the swarm directory. The package's `postrm` has it too.
 const DIRECTORY: &str = "swarmd-backup";
@@ -53,10 +53,12 @@ pub(crate) fn swarm_dir(dir: &StateDir) -> Result<Option<PathBuf>, BackupError> 
     Ok(Marker::BackupMirror.read(dir)?.map(PathBuf::from))
 }
 
-/// Makes the backup at `backup` the mirror. The previous mirror stays until this one is complete.
+/// Makes the backup at `backup` the mirror. The previous mirror stays until this one is complete and
+/// verified, for which an encrypted backup needs its `passphrase`.
 pub(crate) fn update(
     swarm_dir: &Path,
     backup: &Path,
+    passphrase: Option<&Passphrase>,
     observe: Observer<'_>,
 ) -> Result<(), BackupError> {
     let directory = swarm_dir.join(DIRECTORY);
@@ -64,16 +66,14 @@ pub(crate) fn update(
     if !target.is_dir() {
         let partial = target.with_extension("partial");
         let remove_partial = || files::remove_directory(&partial);
-        let bytes = files::disk_usage(backup);
         // This also fails if the swarm directory is missing, which only the Engine may create.
-        require_reserve(swarm_dir, bytes)?;
+        require_reserve(swarm_dir, files::disk_usage(backup))?;
         state_dir::create_dir(&directory)?;
         remove_partial().map_err(BackupError::io("write to", &directory))?;
 
         // Copy under a temporary name, so that a crash cannot leave a partial mirror that looks
         // complete.
-        let mut meter = ProgressMeter::new(observe, Step::Writing, bytes);
-        if let Err(error) = copy_directory(backup, &partial, &mut meter) {
+        if let Err(error) = copy_and_verify(backup, &partial, passphrase, observe) {
             let _ = remove_partial();
             return Err(error);
         }
@@ -111,6 +111,35 @@ fn try_remove(dir: &StateDir) -> Result<(), BackupError> {
         state_dir::sync_dir(&swarm_dir)?;
     }
     Ok(Marker::BackupMirror.clear(dir)?)
+}
+
+/// Durably copies the backup at `from`, and reads the copy back. That reveals both a failed write
+/// and damage that the original has suffered since it was made.
+fn copy_and_verify(
+    from: &Path,
+    to: &Path,
+    passphrase: Option<&Passphrase>,
+    observe: Observer<'_>,
+) -> Result<(), BackupError> {
+    let original = Backup::open(from, passphrase)?;
+    let mut meter = ProgressMeter::new(observe, Step::Writing, files::disk_usage(from));
+    copy_directory(from, to, &mut meter)?;
+
+    // The manifest does not list itself.
+    let read_manifest = |backup: &Path| {
+        let path = backup.join(BACKUP_FILE);
+        fs::read(&path).map_err(BackupError::io("read", &path))
+    };
+    if read_manifest(to)? != read_manifest(from)? {
+        let reason = "contents differ from what was written";
+        return Err(BackupError::corrupt(to, BACKUP_FILE, reason));
+    }
+
+    let copy = Backup {
+        path: to.to_owned(),
+        ..original
+    };
+    copy.verify(observe)
 }
 
 /// Durably copies the subdirectories and regular files of `from`.

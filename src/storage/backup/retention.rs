@@ -67,8 +67,8 @@ pub(crate) fn remove_partials(
 /// seven nodes join, each followed by a backup, would displace the backups of the past week.
 ///
 /// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
-/// look older. Corrupt backups are neither counted nor removed, so that an operator can examine
-/// them. The backups `in_use` are left for a later call.
+/// look older. A damaged backup expires like any other. The backups `in_use` are left for a later
+/// call.
 pub fn prune(
     directory: &Path,
     node_id: &str,
@@ -100,7 +100,7 @@ pub fn prune(
     });
 
     others.retain(|backup| !in_use.contains(&backup.path));
-    remove_complete(directory, others)
+    remove_finished(directory, others)
 }
 
 /// Frees `bytes` by removing the node's oldest scheduled backups, and returns their paths. The
@@ -146,7 +146,7 @@ pub(crate) fn prune_for_space(
         return Ok(Vec::new());
     }
 
-    remove_complete(directory, to_remove)
+    remove_finished(directory, to_remove)
 }
 
 /// Returns the disk space that removing `path` is sure to free. Backups before version 0.7 have
@@ -165,16 +165,16 @@ fn unshared_bytes(path: &Path) -> u64 {
     }
 }
 
-/// Lists a node's complete scheduled backups, oldest first.
+/// Lists a node's finished scheduled backups, oldest first. Some may be damaged.
 fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, BackupError> {
     let mut backups = list(directory)?;
-    backups.retain(|backup| backup.is_complete() && backup.name.node_id == node_id);
+    backups.retain(|backup| !backup.name.partial && backup.name.node_id == node_id);
     backups.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
     Ok(backups)
 }
 
 /// Removes backups such that a crash cannot leave a half-deleted one that looks complete.
-fn remove_complete(
+fn remove_finished(
     directory: &Path,
     backups: Vec<ListedBackup>,
 ) -> Result<Vec<PathBuf>, BackupError> {

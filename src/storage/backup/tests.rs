@@ -34,6 +34,7 @@ fn source_info() -> SourceInfo {
         epoch: 1,
         unlock_key_fingerprint: None,
         credentials: String::new(),
+        created_at: jiff::Timestamp::now(),
         address: "127.0.0.1:1".into(),
         term: 9,
         locked: false,
@@ -165,7 +166,7 @@ async fn damage_to_the_live_database_reaches_no_backup() {
     create_nodes(&store, 0, 5).await;
     let first = back_up(&store, temp.path(), None).unwrap();
     let second = back_up(&store, temp.path(), None).unwrap();
-    mirror::update(temp.path(), &second.path, &mut ignore_progress()).unwrap();
+    mirror::update(temp.path(), &second.path, None, &mut ignore_progress()).unwrap();
 
     for table in store.db().table_files().unwrap() {
         flip_bit(&table.path);
@@ -578,7 +579,7 @@ async fn burst_of_backups_does_not_displace_those_of_earlier_days() {
 }
 
 #[tokio::test]
-async fn prune_removes_oldest_complete_backups_of_the_node() {
+async fn prune_removes_oldest_backups_of_the_node() {
     let temp = tempfile::tempdir().unwrap();
     let completed = backups_at(temp.path(), &["01T03", "02T03", "03T03", "04T03"]).await;
     let foreign = temp.path().join("notes.txt");
@@ -587,13 +588,12 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     fs::create_dir(&other).unwrap();
     fs::copy(completed[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
     fs::write(other.join(super::retention::SCHEDULED_FILE), "").unwrap();
-    // A corrupt backup is neither counted nor removed.
+    // A backup without a readable manifest must not stay for ever.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
-    // Keep two of the three intact backups.
     let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3], &[]).unwrap();
-    assert_eq!(pruned, completed[..1]);
+    assert_eq!(pruned, completed[..2]);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
-    assert_eq!(exists, [false, true, true, true]);
+    assert_eq!(exists, [false, false, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
         prune(temp.path(), NODE, 2, DAY, &completed[3], &[]).unwrap(),
@@ -718,7 +718,7 @@ async fn backup_holds_no_remains_of_a_deleted_secret() {
 }
 
 #[tokio::test]
-async fn mirror_is_replaced_only_by_a_complete_copy() {
+async fn mirror_is_replaced_only_by_a_complete_and_intact_copy() {
     let backups = tempfile::tempdir().unwrap();
     let swarm = tempfile::tempdir().unwrap();
     let store = TestStore::new();
@@ -733,12 +733,22 @@ async fn mirror_is_replaced_only_by_a_complete_copy() {
     };
     create_nodes(&store, 0, 1).await;
     let first = back_up(&store, backups.path(), None).unwrap();
-    mirror::update(swarm.path(), &first.path, &mut ignore_progress()).unwrap();
+    let update = |backup: &Backup, observe: Observer<'_>| {
+        mirror::update(swarm.path(), &backup.path, Some(&passphrase), observe)
+    };
+    update(&first, &mut ignore_progress()).unwrap();
     create_nodes(&store, 1, 2).await;
     let second = back_up(&store, backups.path(), Some(&passphrase)).unwrap();
-    mirror::update(swarm.path(), &second.path, &mut |_| ControlFlow::Break(())).unwrap_err();
+    update(&second, &mut |_| ControlFlow::Break(())).unwrap_err();
     assert_mirror_is(&first);
-    mirror::update(swarm.path(), &second.path, &mut ignore_progress()).unwrap();
+
+    let damaged = second.path.join("raft/db/1/CURRENT");
+    flip_bit(&damaged);
+    update(&second, &mut ignore_progress()).unwrap_err();
+    assert_mirror_is(&first);
+
+    flip_bit(&damaged);
+    update(&second, &mut ignore_progress()).unwrap();
     assert_mirror_is(&second);
 }
 
@@ -801,7 +811,7 @@ async fn mirror_is_written_and_removed_durably() {
 
     let order = [BACKUP_FILE, ".partial", "swarmd-backup"];
     assert_syncs(&order, || {
-        mirror::update(&swarm, &backup.path, &mut ignore_progress())
+        mirror::update(&swarm, &backup.path, None, &mut ignore_progress())
     })
     .unwrap();
 

@@ -60,6 +60,8 @@ pub struct SourceInfo {
     pub unlock_key_fingerprint: Option<String>,
     /// See [`BackupHeader::credentials`].
     pub credentials: String,
+    /// The time of this state, which becomes a part of the backup's name.
+    pub created_at: jiff::Timestamp,
 }
 
 /// An in-memory copy of a small file from the state directory.
@@ -125,7 +127,7 @@ pub fn write(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
-    let name = BackupName::new(&source.node_id, jiff::Timestamp::now())?;
+    let name = BackupName::new(&source.node_id, source.created_at)?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;

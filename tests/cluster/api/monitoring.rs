@@ -232,6 +232,39 @@ fn doctor_names_a_backup_from_before_autolock() {
 }
 
 #[test]
+fn doctor_reports_backups_that_are_damaged_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let backups = dir.path().to_str().unwrap();
+    let node = start(&["--backup-dir", backups, "--backup-interval", "0s"]);
+    for _ in 0..4 {
+        ctl(&node, "backup create");
+    }
+    let listed = swarm_manager::storage::backup::list(dir.path()).unwrap();
+    let [intact, moved, truncated, no_manifest] = &listed[..] else {
+        panic!("{listed:?}");
+    };
+
+    // A backup command that moves the files away leaves an empty directory, which is no damage.
+    std::fs::remove_dir_all(&moved.path).unwrap();
+    std::fs::create_dir(&moved.path).unwrap();
+    std::fs::write(truncated.path.join("raft/db/1/CURRENT"), "").unwrap();
+    std::fs::remove_file(no_manifest.path.join("BACKUP")).unwrap();
+    wait_for("doctor reports both backups", TIMEOUT, || {
+        let report = crate::harness::output_text(&node.ctl_output(&["doctor"]));
+        if report.contains("2 backups on") {
+            Ok(())
+        } else {
+            Err(report)
+        }
+    });
+
+    let findings = wait_findings(&node, EXIT_WARNING, &["backup_failed"]);
+    follow(&node, &findings, "backup_failed");
+    wait_no_findings(&node);
+    assert!(intact.path.exists() && moved.path.exists());
+}
+
+#[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_stale_backup() {
     let dir = tempfile::tempdir().unwrap();

@@ -43,6 +43,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         directory: &args.to,
         passphrase: passphrase.as_ref(),
         locked: key.kek.key().is_some(),
+        created_at: jiff::Timestamp::now(),
     };
     let result = ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
 

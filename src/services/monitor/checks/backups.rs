@@ -29,6 +29,15 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         checks.add(Kind::BackupFailed, Warning, name, message, fix.clone());
     }
 
+    if let Some(path) = backups.damaged.last() {
+        let message = match backups.damaged.len() {
+            1 => format!("the backup {path} on {name} is damaged"),
+            count => format!("{count} backups on {name} are damaged"),
+        };
+        let fix = [replace_backups(path, &backups.damaged)];
+        checks.add(Kind::BackupFailed, Warning, name, message, fix);
+    }
+
     if backups.pruned_for_space {
         let message =
             format!("manager {name} removed its oldest backups early to make room for a new one");
@@ -50,14 +59,7 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
     {
         let message =
             format!("backups on {name} predate autolock, and give away every secret of their time");
-        let paths = backups.unprotected.iter().cloned().map(Quoted);
-        let fix = [ManagerRemedy::ReplaceBackups {
-            directory: Quoted(parent_of(Path::new(path)).display().to_string()),
-            paths: paths
-                .map(|path| path.to_string())
-                .collect::<Vec<_>>()
-                .join(" "),
-        }];
+        let fix = [replace_backups(path, &backups.unprotected)];
         checks.add(Kind::BackupUnprotected, Warning, name, message, fix);
     }
 
@@ -91,6 +93,18 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         let age = format_duration(age);
         let message = format!("manager {name} has no backup of the changes of the last {age}");
         checks.add(Kind::BackupStale, Warning, name, message, fix);
+    }
+}
+
+/// Returns the remedy that makes a backup next to `newest`, and then gives up those at `paths`.
+fn replace_backups(newest: &str, paths: &[String]) -> ManagerRemedy {
+    let paths: Vec<String> = paths
+        .iter()
+        .map(|path| Quoted(path.clone()).to_string())
+        .collect();
+    ManagerRemedy::ReplaceBackups {
+        directory: Quoted(parent_of(Path::new(newest)).display().to_string()),
+        paths: paths.join(" "),
     }
 }
 

@@ -319,6 +319,11 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         stays_on_host: state.stays_on_host,
         mirror_error: state.mirror_error.unwrap_or_default(),
         pruned_for_space: state.pruned_for_space,
+        damaged: state
+            .damaged
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect(),
         paused: backups.is_paused(),
         outdated: backups.is_outdated(),
         unsaved_since_unix_seconds: backups.unsaved_since().unwrap_or_default(),
