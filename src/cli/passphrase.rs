@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 use zeroize::Zeroizing;
 
-const PASSPHRASE_ENV: &str = "SWARM_BACKUP_PASSPHRASE";
+/// The environment variable with the passphrase.
+pub const PASSPHRASE_ENV: &str = "SWARM_BACKUP_PASSPHRASE";
 
 /// Passphrase options.
 #[derive(Debug, clap::Args)]
@@ -26,18 +27,22 @@ pub struct PassphraseArgs {
 impl PassphraseArgs {
     /// Reads the passphrase from the file if one was given, or else from the environment.
     pub fn read(&self) -> anyhow::Result<Option<Passphrase>> {
-        if let Some(path) = &self.passphrase_file {
-            return Ok(Some(read_passphrase(path)?));
+        match &self.passphrase_file {
+            Some(path) => Ok(Some(read_passphrase(path)?)),
+            None => from_env(),
         }
-
-        let Some(value) = std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty()) else {
-            return Ok(None);
-        };
-        let bytes = Zeroizing::new(value.into_vec());
-        let passphrase =
-            Passphrase::new(&bytes).with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
-        passphrase.map(Some)
     }
+}
+
+/// Reads the passphrase from the environment, if it is set.
+pub fn from_env() -> anyhow::Result<Option<Passphrase>> {
+    let Some(value) = std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
+    let bytes = Zeroizing::new(value.into_vec());
+    let passphrase =
+        Passphrase::new(&bytes).with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
+    passphrase.map(Some)
 }
 
 /// Decrypts the backup at `path` into a private temporary directory. Returns `None` if `path` is not

@@ -5,7 +5,7 @@
 //! functions block.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -22,17 +22,15 @@ use crate::manager::offline_renewal::renew_certificate;
 use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::{is_incomplete, replay_until};
+use crate::services::backups::{OfflineBackupOptions, back_up_stopped};
+use crate::storage::backup::Passphrase;
 use crate::storage::backup::damaged::DamagedBackup;
-use crate::storage::backup::{Manifest, Passphrase};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::{if_exists, remove_directory};
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::safety::Marker;
-use crate::storage::dir::staging::Staging;
-use crate::storage::dir::state_dir::{
-    FILE_MODE, RESTORE_STAGING, StateDir, create_dir, write_atomic,
-};
+use crate::storage::dir::state_dir::{FILE_MODE, StateDir, create_dir, write_atomic};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, LogPosition, WatermarkFile};
 use crate::storage::recovery::salvage::{self, Contents, Report};
@@ -171,18 +169,14 @@ pub fn salvage(
 
 /// The outcome of [`salvage_backup`].
 pub struct SalvagedBackup {
-    /// The new state directory, which the caller must commit.
-    pub staging: Staging,
+    /// The path of the new backup.
+    pub backup: PathBuf,
     pub report: Report,
     pub preview: Preview,
-    /// The addresses of the backup's managers, beginning with the manager that made the backup.
-    pub managers: Vec<SocketAddr>,
-    /// The backup's manifest, unless it is damaged.
-    pub manifest: Option<Manifest>,
 }
 
-/// Restores the readable parts of the backup at `path` inside `target`, an absent or empty
-/// directory. The backup is only read.
+/// Makes a new backup of the readable parts of the backup at `path`, with the same time and
+/// encryption. `target` is an empty directory for it. The damaged backup is only read.
 pub fn salvage_backup(
     path: &Path,
     passphrase: Option<&Passphrase>,
@@ -191,10 +185,9 @@ pub fn salvage_backup(
     ca_passphrases: &CaPassphrases,
 ) -> anyhow::Result<SalvagedBackup> {
     let backup = DamagedBackup::open(path, passphrase)?;
-    let staging = Staging::begin(target, RESTORE_STAGING)?;
+    let staging = tempfile::tempdir_in(target).context("cannot create a temporary directory")?;
     let dir = StateDir::open(staging.path())?;
 
-    // The extracted files are removed with the staging directory, also after an interruption.
     let extracted = dir.path().join("backup");
     let damaged = backup.extract(&extracted)?;
     let source = StateDir::open_shared(&extracted)?;
@@ -211,9 +204,6 @@ pub fn salvage_backup(
         anyhow::anyhow!("{cause} (damaged or missing: {})", damaged.join(", "))
     })?;
     copy_node_files(&source, &dir, &damaged, &mut report)?;
-    if backup.is_sealed() {
-        Marker::SealBackups.set(&dir, "")?;
-    }
     drop(dir);
 
     // RocksDB's errors only repeat what the manifest has shown about a file.
@@ -228,20 +218,28 @@ pub fn salvage_backup(
 
     repair_certificates(staging.path(), &damaged, keys, ca_passphrases, &mut report)?;
 
-    // Verify the result. It stays in the staging directory until the caller commits it.
     let dir = StateDir::open(staging.path())?;
     verify(&dir, keys)?;
     let preview = preview(&dir, keys)?;
-    let managers = match &backup.description {
-        Some((_, manifest)) => manifest.addresses(),
-        None => preview.addresses(),
+
+    // A recovery must show the age of the data, not that of the salvage.
+    let created_at = match &backup.description {
+        Some((header, _)) => jiff::Timestamp::from_second(header.created_unix_s)?,
+        None => jiff::Timestamp::now(),
     };
+    let key = NodeKey::read(&dir, keys)?;
+    let options = OfflineBackupOptions {
+        directory: target,
+        passphrase: if backup.is_sealed() { passphrase } else { None },
+        locked: key.kek.key().is_some(),
+        created_at,
+    };
+    let mut ignore_progress = |_| ControlFlow::Continue(());
+    let result = back_up_stopped(&dir, &key.ring()?, &options, &mut ignore_progress)?;
     Ok(SalvagedBackup {
-        staging,
+        backup: result.written.path,
         report,
         preview,
-        managers,
-        manifest: backup.description.map(|(_, manifest)| manifest),
     })
 }
 
@@ -270,7 +268,7 @@ fn repair_certificates(
         }
         report.doubts.push(format!(
             "cannot replace the node's certificate ({error:#}); before you start swarmd, run \
-             `swarm-db renew-certs` on the new state directory, or copy the certificate there"
+             `swarm-db renew-certs` on the restored state directory, or copy the certificate there"
         ));
     }
     Ok(())

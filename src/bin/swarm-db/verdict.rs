@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use swarm_manager::cli::output::error_chain;
+use swarm_manager::cli::passphrase::PASSPHRASE_ENV;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::storage::OpenError;
 use swarm_manager::storage::backup::{Backup, BackupError, restore};
@@ -30,14 +31,23 @@ pub fn remedy(path: &Path) -> String {
 }
 
 fn salvage_advice(backup: &Path) -> String {
-    let command = format!("swarm-db salvage {}", shell_word(&backup.to_string_lossy()));
-    if matches!(
-        Backup::open(backup, None),
-        Err(BackupError::NeedsPassphrase { .. })
-    ) {
-        return format!("see what is left with `{command}` and the same passphrase");
-    }
+    let command = match Backup::open(backup, None) {
+        Err(BackupError::NeedsPassphrase { .. }) => salvage_sealed_command(backup),
+        _ => salvage_command(backup),
+    };
     format!("see what is left with `{command}`")
+}
+
+fn salvage_command(backup: &Path) -> String {
+    format!("swarm-db salvage {}", shell_word(&backup.to_string_lossy()))
+}
+
+/// Returns the command that salvages an encrypted backup. `FILE` stands for its passphrase file.
+pub fn salvage_sealed_command(backup: &Path) -> String {
+    format!(
+        "{PASSPHRASE_ENV}=\"$(cat FILE)\" {}",
+        salvage_command(backup)
+    )
 }
 
 /// Describes an error with its remedy, if the error means that a backup or raft data was refused.

@@ -4,7 +4,6 @@ pub(super) mod monitor;
 pub(super) mod stored_fence;
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use raft_engine::env::FileSystem;
@@ -75,22 +74,6 @@ impl Preview {
             Preview::new(dir, &stores.log?, &Store::open(stores.db?)?)
         };
         read().map_err(|error| advise_salvage(error, dir))
-    }
-
-    /// Returns the number of nodes in the cluster.
-    pub fn node_count(&self) -> u64 {
-        let nodes = self.objects.iter().find(|(table, _)| *table == Table::Node);
-        nodes.map_or(0, |(_, count)| *count)
-    }
-
-    /// Returns the addresses of the members, beginning with this manager's.
-    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        let mut members: Vec<_> = self.plan.members.iter().collect();
-        members.sort_by_key(|member| member.node_id != self.plan.identity.node_id);
-        members
-            .iter()
-            .filter_map(|member| member.addr.parse().ok())
-            .collect()
     }
 
     /// Plans a forced recovery. Fails if the data is corrupt or incomplete.

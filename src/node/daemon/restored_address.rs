@@ -37,23 +37,14 @@ impl Adopted {
             .iter()
             .map(|member| member.address.clone())
             .collect();
-        self.advice_for_cluster(dir, node_count.unwrap_or(0), &addresses)
-    }
 
-    /// Like [`Adopted::advice`], for a cluster with this many nodes, and managers at `addresses`.
-    pub fn advice_for_cluster(
-        self,
-        dir: &Path,
-        node_count: u64,
-        addresses: &[String],
-    ) -> anyhow::Result<String> {
         // A pair is stored as two nodes.
         let is_paired = Settings::load(&StateDir::open(dir)?)?.engine_id.is_some();
         let own_nodes = if is_paired { 2 } else { 1 };
 
         let mut text = self.advice_for_host();
-        if node_count > own_nodes {
-            text += &self.advice_for_other_nodes(addresses);
+        if node_count.unwrap_or(0) > own_nodes {
+            text += &self.advice_for_other_nodes(&addresses);
         }
         Ok(text)
     }

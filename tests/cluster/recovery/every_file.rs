@@ -92,6 +92,18 @@ fn swarm_db(subcommand: &str, paths: &[&Path]) -> Output {
         .unwrap()
 }
 
+/// Salvages a backup, restores the result to `target`, and returns the report of the salvage.
+fn salvage_and_restore(backup: &Path, target: &Path) -> Result<String, String> {
+    let report = stdout(swarm_db("salvage", &[backup]))?;
+    let (_, rest) = report.split_once("are now the backup ").unwrap();
+    let salvaged = Path::new(rest.lines().next().unwrap());
+
+    let restored = swarm_db("restore", &[salvaged, target]);
+    fs::remove_dir_all(salvaged.parent().unwrap()).unwrap();
+    stdout(restored).unwrap();
+    Ok(report)
+}
+
 fn create_config(node: &Swarmd, name: &str) {
     node.ctl(&["config", "create", name, "/proc/version"]);
 }
@@ -209,9 +221,9 @@ fn check_each_file_of_backup(backup: &Path, others: &[&Path], damages: &[Damage]
             assert_usable(&target, "");
         } else {
             for text in texts {
-                assert_contains(&text, &format!("`swarm-db salvage {}`", backup.display()));
+                assert_contains(&text, &format!("swarm-db salvage {}`", backup.display()));
             }
-            match stdout(swarm_db("salvage", &[backup, &target])) {
+            match salvage_and_restore(backup, &target) {
                 Ok(report) => assert_usable(&target, &report),
                 Err(error) => {
                     // Only the files with the salt, the data key and the root CA are indispensable.
@@ -282,14 +294,14 @@ fn bad_bit_in_an_encrypted_backup_costs_only_the_object_that_it_hits() {
     Damage::Flip.apply(&table);
     fs::remove_file(backup.join("certificates/swarm-node.crt")).unwrap();
 
-    let report = stdout(swarm_db("salvage", &[backup])).unwrap();
+    let report = salvage_and_restore(backup, &node.state_dir()).unwrap();
     assert_contains(&report, &format!("{} is damaged", table.display()));
     assert_contains(&report, "Lost: 1 of 2 config objects");
     assert_contains(&report, ": large\n");
-    let inside = swarm_db("salvage", &[backup, &backup.join("state")]);
-    assert_contains(&output_text(&inside), "is inside the backup");
-
-    stdout(swarm_db("salvage", &[backup, &node.state_dir()])).unwrap();
+    // The new backup has the time of the damaged one, to the second, and is encrypted too.
+    let name = backup.file_name().unwrap().to_str().unwrap();
+    let (name_without_millis, _) = name.rsplit_once('-').unwrap();
+    assert_contains(&report, &format!("{name_without_millis}-000\n"));
     assert!(node.state_dir().join("safety/seal-backups").exists());
     set_flags(&mut node, &[FORCE]);
     node.start_and_wait_ready();

@@ -1,19 +1,20 @@
 //! `swarm-db rejoin` and `swarm-db salvage`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow};
 use tempfile::TempDir;
 
 use super::Outcome;
-use crate::directory::{is_inside, reject_docker};
+use crate::directory::reject_docker;
+use crate::verdict::salvage_sealed_command;
 use swarm_manager::cli::output::print_line;
-use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
+use swarm_manager::cli::passphrase;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::CaPassphrases;
-use swarm_manager::node::daemon::{adopt_address, start_remedy};
 use swarm_manager::node::offline;
-use swarm_manager::storage::dir::remedy::{PACKAGED_DIR, Remedy};
+use swarm_manager::storage::backup::BackupError;
+use swarm_manager::storage::dir::remedy::{Remedy, shell_word};
 use swarm_manager::storage::dir::state_dir::is_backup;
 
 #[derive(clap::Args)]
@@ -34,15 +35,11 @@ Use this only if no other manager is left. The result starts like a restored bac
 original is kept in the quarantine directory. A node that has given up its data is rebuilt from its
 newest quarantined copy.
 
-A damaged backup is never changed. Its readable parts are restored to TARGET. Without TARGET, the
-command works in $TMPDIR, and only reports what would be lost.")]
+A damaged backup is never changed. Its readable parts become a new backup in $TMPDIR, which needs
+four times its size. An encrypted backup needs its passphrase in $SWARM_BACKUP_PASSPHRASE.")]
 pub struct SalvageArgs {
     /// State directory of a stopped node, or a damaged backup
     dir: PathBuf,
-    /// For a backup: state directory to create; must be empty or absent
-    target: Option<PathBuf>,
-    #[command(flatten)]
-    passphrase: PassphraseArgs,
     #[command(flatten)]
     unlock: UnlockArgs,
 }
@@ -66,11 +63,6 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
         return salvage_backup(args)
             .with_context(|| format!("cannot salvage the backup {}", args.dir.display()));
     }
-    ensure!(
-        args.target.is_none(),
-        "{} is not a backup; to salvage a state directory in place, name no target",
-        args.dir.display()
-    );
 
     let keys = args.unlock.read()?;
     let passphrases = CaPassphrases::from_env()?;
@@ -86,61 +78,36 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
     Ok(Outcome::Success)
 }
 
-/// Salvages a backup into the target. Without a target, only reports the losses.
+/// Makes a new backup of the readable parts of a damaged one, and reports the losses.
 fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
-    let Some(target) = &args.target else {
-        let scratch =
-            TempDir::with_prefix("swarm-db-").context("cannot create a directory in $TMPDIR")?;
-        let salvaged = stage_backup(args, scratch.path())?;
-        print_line(format!(
-            "{}\n{}\nNothing was written. To restore this data, repeat the command with an empty \
-             state directory, such as {PACKAGED_DIR}, as its last argument.",
-            salvaged.report, salvaged.preview
-        ))?;
-        return Ok(Outcome::Success);
-    };
-
-    let salvaged = stage_backup(args, target)?;
-    if let Some(manifest) = &salvaged.manifest {
-        warn_if_ca_passphrase_missing(manifest);
-    }
-
-    // Adapt the addresses to this host before the staged directory is moved into place.
-    let adopted = adopt_address(salvaged.staging.path(), &salvaged.managers)?;
-    let mut addresses: Vec<String> = salvaged.managers.iter().map(ToString::to_string).collect();
-    addresses.sort();
-    addresses.dedup();
-    let advice = adopted.advice_for_cluster(
-        salvaged.staging.path(),
-        salvaged.preview.node_count(),
-        &addresses,
-    )?;
-    let next = start_remedy(salvaged.staging.path())?;
-    salvaged.staging.commit()?;
-
-    print_line(format!(
-        "{}\n{}\n{}The backup is unchanged.\nNext, {}.",
-        salvaged.report,
-        salvaged.preview,
-        advice,
-        next.advice(target)
-    ))?;
-    Ok(Outcome::Success)
-}
-
-/// Builds the salvaged state inside `target`, without committing it.
-fn stage_backup(args: &SalvageArgs, target: &Path) -> anyhow::Result<offline::SalvagedBackup> {
-    ensure!(
-        !is_inside(target, &args.dir)?,
-        "{} is inside the backup; choose another directory",
-        target.display()
-    );
-
-    offline::salvage_backup(
+    let output = TempDir::with_prefix("swarm-db-salvaged-")
+        .context("cannot create a directory in $TMPDIR")?;
+    let salvaged = offline::salvage_backup(
         &args.dir,
-        args.passphrase.read()?.as_ref(),
-        target,
+        passphrase::from_env()?.as_ref(),
+        output.path(),
         &args.unlock.read()?,
         &CaPassphrases::from_env()?,
-    )
+    );
+    let salvaged = salvaged.map_err(|error| match error.downcast_ref::<BackupError>() {
+        Some(BackupError::NeedsPassphrase { .. }) => {
+            anyhow!(
+                "it is encrypted; run `{}`",
+                salvage_sealed_command(&args.dir)
+            )
+        }
+        _ => error,
+    })?;
+
+    let output = output.keep();
+    print_line(format!(
+        "{}\n{}\nThe damaged backup is unchanged. Its readable parts are now the backup {}\nNext, \
+         restore that backup as usual, with the same passphrase and unlock key, if any. It holds \
+         the cluster's keys, so delete it afterwards: `rm -r {}`",
+        salvaged.report,
+        salvaged.preview,
+        salvaged.backup.display(),
+        shell_word(&output.to_string_lossy()),
+    ))?;
+    Ok(Outcome::Success)
 }
