@@ -63,7 +63,7 @@ pub fn sync_directory(directory: &Path) -> io::Result<()> {
 }
 
 /// Lists a directory without `lost+found`. The list is empty if `path` is not a directory.
-pub(in crate::storage) fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(Vec::new());
     }
