@@ -33,6 +33,7 @@
 //! | `release VOLUME [NODE]`, `replace OLD NEW` | releases a volume, or replaces a node |
 //! | `volume-rm VOLUME NODE` | reports that a volume was removed from a node |
 //! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as version 0.2 did |
+//! | `try-drain NODE` | prints the warnings and notes with which a drain would begin |
 //! | `placed` | lists the nodes of the runnable tasks, or why they have none |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
@@ -159,7 +160,7 @@ impl Runner for World {
             }
             "volumes" => return self.volumes(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
-            | "undeploy" | "volume-rm" => {
+            | "undeploy" | "volume-rm" | "try-drain" => {
                 return super::volumes::run_command(self, command);
             }
             "advance" => self.advance(parse_duration(&next_arg()?)?),

@@ -10,8 +10,8 @@ use tonic::{Request, Status};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{
-    ForgetVolumeRequest, LocalVolume, RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest,
-    TransferVolumesRequest, VolumeCopy, VolumePin,
+    DrainNodeRequest, ForgetVolumeRequest, LocalVolume, RebalanceRequest, RebalanceResponse,
+    ReleaseVolumeRequest, TransferVolumesRequest, VolumeCopy, VolumePin,
 };
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
@@ -124,6 +124,19 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
                 .runtime
                 .block_on(Nodes::forget_volume(&control, request));
             response.map(|_| Vec::new())
+        }
+        ("try-drain", [node_id]) => {
+            let request = Request::new(DrainNodeRequest {
+                node_id: node_id.clone(),
+                dry_run: true,
+                ..Default::default()
+            });
+            let response = world.runtime.block_on(Nodes::drain_node(&control, request));
+            response.map(|response| {
+                let response = response.into_inner();
+                let warnings = response.warnings.iter().map(|text| format!("! {text}"));
+                warnings.chain(response.notes).collect()
+            })
         }
         ("replace", [from, to]) => {
             let request = Request::new(TransferVolumesRequest {

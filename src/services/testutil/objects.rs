@@ -270,6 +270,16 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
                 });
             }
         }
+        key @ ("bind" | "bound-volume" | "nfs") => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                container.mounts.push(directory_mount(key, value));
+            }
+        }
+        "arg" => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                container.args.push(value.to_owned());
+            }
+        }
         "force" => task.force_update = value.parse()?,
         key => match key.split_once('.') {
             Some(("update", key)) => {
@@ -362,6 +372,30 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
         _ => return Err(format!("unknown key: {key}").into()),
     }
     Ok(())
+}
+
+/// Returns a mount of the directory `/NAME` at the same path. Its `kind` is `bind`, `bound-volume` for
+/// a volume with `o: bind`, or `nfs`.
+fn directory_mount(kind: &str, name: &str) -> Mount {
+    let path = format!("/{name}");
+    let mut mount = Mount {
+        r#type: MountType::Bind as i32,
+        source: path.clone(),
+        target: path.clone(),
+        ..Mount::default()
+    };
+    if kind == "bind" {
+        return mount;
+    }
+
+    mount.set_type(MountType::Volume);
+    mount.source = name.to_owned();
+    let flags = if kind == "nfs" { "addr=nas" } else { "bind" };
+    let volume = mount.volume_options.get_or_insert_default();
+    let options = &mut volume.driver_config.get_or_insert_default().options;
+    options.insert("o".to_owned(), flags.to_owned());
+    options.insert("device".to_owned(), path);
+    mount
 }
 
 /// Adds a mount of the given kind and volume driver.

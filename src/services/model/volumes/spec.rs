@@ -336,6 +336,26 @@ pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
         .filter(|mount| task::holds_data(mount))
 }
 
+/// Returns the path on the host that a mount shows: the source of a bind mount, or the device of a
+/// local volume with the option `o: bind`.
+pub(crate) fn host_path(mount: &Mount) -> Option<&str> {
+    if mount.r#type() == MountType::Bind {
+        return Some(&mount.source);
+    }
+
+    let driver = mount.volume_options().driver_config();
+    let mut flags = driver.options.get("o")?.split(',');
+    let is_bound = matches!(driver.name.as_str(), "" | "local")
+        && flags.any(|flag| matches!(flag, "bind" | "rbind"));
+    let device = driver.options.get("device")?;
+    is_bound.then_some(device)
+}
+
+/// Iterates over the [host paths](host_path) in which a task keeps data.
+pub(crate) fn data_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
+    data_mounts(spec).filter_map(host_path)
+}
+
 /// Returns true if the template `old` writes to a volume or a host directory that `new` does not
 /// write to. A stop-first update then stops the old task at once. A bind mount that only changes
 /// its host path is exempt, so that a mistyped path causes no outage. So is a cluster volume, whose
@@ -425,7 +445,7 @@ fn expand(
 
 /// Returns true for a named volume of the `local` driver. A volume with driver options does not
 /// count, because it is usually a network file system.
-fn is_local_volume(mount: &Mount) -> bool {
+pub(crate) fn is_local_volume(mount: &Mount) -> bool {
     let driver = mount.volume_options().driver_config();
     mount.r#type == MountType::Volume as i32
         && !mount.source.is_empty()

@@ -35,7 +35,7 @@ use crate::services::model::drain::{self, Options, status};
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::slot::Slot;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
-use crate::services::model::volumes::spec::local_volumes;
+use crate::services::model::volumes::spec::{data_paths, local_volumes};
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, fetch, required};
 use crate::storage::{By, ReadTx, Source, StoreError, Tx};
@@ -322,22 +322,35 @@ impl Plan {
 
             let service = view.get::<Service>(&task.service_id)?.unwrap_or_default();
             let labels = &service.spec().annotations().labels;
-            let texts = match labels.get(AFFINITY_LABEL).map(String::as_str) {
-                Some("prefer" | "none") => &mut self.response.notes,
-                _ => &mut self.response.warnings,
-            };
+            let affinity = labels.get(AFFINITY_LABEL).map(String::as_str);
+            let is_allowed = matches!(affinity, Some("prefer" | "none"));
             for volume in local_volumes(task) {
-                texts.push(format!(
-                    "{} uses volume {volume} on node {}. It moves without that data.",
-                    short_task_name(task),
-                    node_display_name(node)
-                ));
+                self.name_left_data(task, node, &format!("volume {volume}"), is_allowed);
+            }
+
+            // A service with several replicas expects its directories on every node.
+            let is_on_every_node = task::replicas(&service) > 1;
+            for path in data_paths(task.spec()) {
+                self.name_left_data(task, node, path, is_allowed || is_on_every_node);
             }
         }
 
         self.response.notes.truncate(status::REPLICAS_MAX);
         self.response.warnings.truncate(status::REPLICAS_MAX);
         Ok(())
+    }
+
+    fn name_left_data(&mut self, task: &Task, node: &Node, data: &str, is_expected: bool) {
+        let text = format!(
+            "{} uses {data} on node {}. It moves without that data.",
+            short_task_name(task),
+            node_display_name(node)
+        );
+        if is_expected {
+            self.response.notes.push(text);
+        } else {
+            self.response.warnings.push(text);
+        }
     }
 }
 

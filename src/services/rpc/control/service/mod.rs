@@ -4,6 +4,7 @@ pub(super) mod ports;
 mod status;
 pub(crate) mod update;
 mod warnings;
+mod writers;
 
 use std::collections::HashSet;
 use std::sync::Arc;

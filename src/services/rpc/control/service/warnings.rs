@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tonic::Response;
 
+use super::writers::{self, image_name};
 use crate::api::change::{ChangeKind, has_same_mounts};
 use crate::api::constraint::unknown_key_warning;
 use crate::api::labels::{AFFINITY_LABEL, MAX_UNAVAILABLE_LABEL, STOPPED_LABEL};
@@ -97,10 +98,8 @@ pub(super) async fn respond<T>(
         let service = Arc::clone(&service);
         // Doctor also advises on volume affinity, so that is not repeated with every update.
         let advises_on_affinity = control.advises_on_affinity && old.is_none();
-        let read = move || {
-            let old = old.as_deref().map(Service::spec);
-            store.view(|view| collect(view, &service, old, advises_on_affinity))
-        };
+        let read =
+            move || store.view(|view| collect(view, &service, old.as_deref(), advises_on_affinity));
         match blocking(read).await {
             Ok(found) => texts.extend(found),
             Err(error) => texts.push(format!(
@@ -233,11 +232,18 @@ pub(super) fn start_remedy(service: &Service) -> String {
 fn collect(
     view: &ReadTx,
     service: &Service,
-    old: Option<&ServiceSpec>,
+    old: Option<&Service>,
     advises_on_affinity: bool,
 ) -> Result<Vec<String>, StoreError> {
-    // Warn of labels that have no effect.
+    // A second writer goes first, since the number of warnings is limited.
+    let policy = stored::policy(view, service)?;
     let mut texts = Vec::new();
+    texts.extend(writers::describe_replicas(view, service, old)?);
+    if old.is_none() {
+        texts.extend(writers::describe_unrecorded_twin(view, service, &policy)?);
+    }
+
+    // Warn of labels that have no effect.
     for ignored in dependencies::ignored(view, service)? {
         texts.push(format!(
             "service {} {ignored}",
@@ -254,6 +260,7 @@ fn collect(
     }
 
     // Warn of secrets and mounts that may not be what the operator expects.
+    let old = old.map(Service::spec);
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
@@ -263,7 +270,6 @@ fn collect(
     texts.extend(rivals(view, service)?);
 
     // The remaining warnings concern local volumes that tie the service to a node.
-    let policy = stored::policy(view, service)?;
     if policy.affinity() == Affinity::None || policy.scale == Scale::Global {
         return Ok(texts);
     }
@@ -615,10 +621,6 @@ fn describe_left_writer(
 /// Warns if the `new` service would write to the volume of an existing service with the same image,
 /// as after a database was renamed in a stack file.
 fn describe_twin(view: &ReadTx, new: &Service, home: &Home) -> Result<Option<String>, StoreError> {
-    let image_name = |service: &Service| {
-        let name = service.spec().task().container().image.rsplit('/').next()?;
-        name.split([':', '@']).next().map(str::to_owned)
-    };
     let other = view.find::<Service>(By::Name(home.service.clone()))?.pop();
     let is_twin = other
         .is_some_and(|other| task::replicas(&other) > 0 && image_name(&other) == image_name(new));
