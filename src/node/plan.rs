@@ -22,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::api::admin::{Actor, PlanAction, PlanResult, plan_action};
 use crate::api::ids::new_id;
+use crate::api::image_ref::ImageRef;
 use crate::api::roles::Role;
 use crate::docker_api::lifecycle::Lifecycle;
 use crate::docker_api::plan::{self as copy_api, DeployLog};
@@ -111,9 +112,15 @@ async fn make_plan(
             .map_err(failed)?;
     }
 
+    // The report names a missing image under its service, so its failed lookup would only repeat that.
+    let missing_images = runner.new_images(&log.missing_images)?;
+    log.failed_lookups.retain(|lookup| {
+        !ImageRef::parse(&lookup.subject).is_ok_and(|image| missing_images.contains(&image))
+    });
+
     // No real client is involved from here on, so delays and timeouts can be skipped.
     use_virtual_time();
-    let mut report = runner.finish(&action, &log.missing_images).await?;
+    let mut report = runner.finish(&action, &missing_images).await?;
 
     // A warning may say how to undo the deploy. The prefix makes clear that there is nothing to undo.
     for warning in log.warnings {

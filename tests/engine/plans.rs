@@ -47,8 +47,11 @@ fn first_deploy(shop: &mut Shop) {
     services["edge"]["deploy"]["update_config"]["order"] = json!("start-first");
     services["db"] = service(1, "node.hostname==host2");
     services["db"]["volumes"] = json!(["data:/data"]);
+    services["web"]["environment"]["KEY"] = json!(r#"{{secret "key"}}"#);
     shop.sh("echo first-password >key");
     let plan = shop.plan_and_deploy();
+    // The CLI drops the warnings about a service that it creates.
+    assert_contains(&plan["warnings"].to_string(), "newline");
     assert_eq!(plan["fails"], false, "{plan:#}");
     assert_eq!(entry(&plan, "web")["verb"], "PLAN_VERB_CREATE", "{plan:#}");
 }
@@ -91,9 +94,11 @@ fn bad_input_is_explained(shop: &Shop) {
         &format!("env PATH=/missing $(command -v swarmctl) plan {DEPLOY}"),
         "install the Docker CLI",
     );
-    let text = shop
-        .sh("sed \"s,$IMAGE,127.0.0.1:1/typo:2,\" shop.yml | swarmctl plan stack deploy -c - shop");
+    let text = shop.sh(
+        "sed \"s,$IMAGE,127.0.0.1:1/typo:2,\" shop.yml | swarmctl plan stack deploy -c - shop 2>&1",
+    );
     assert_contains(&text, "127.0.0.1:1/typo:2 could not be looked up");
+    assert!(!text.contains("its digest"), "{text}");
 }
 
 fn changed_secret_and_start_first_with_a_host_port(shop: &mut Shop) {

@@ -7,8 +7,9 @@ use super::changes::list;
 use super::journal::serves;
 use crate::api::admin::{DataLeft, ServicePlan};
 use crate::api::naming::node_display_name;
+use crate::api::task;
 use crate::api::types::{Node, Service, Task, TaskSpec, mount};
-use crate::services::model::volumes::spec::{Replica, data_mounts};
+use crate::services::model::volumes::spec::{Replica, data_mounts, data_paths, host_path};
 use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -34,7 +35,7 @@ pub(super) fn describe(
                 .push(format!("must look for its data {}", list(moves)));
         }
 
-        let paths = dropped_bind_sources(old.spec().task(), new.spec().task());
+        let paths = dropped_host_paths(old.spec().task(), new.spec().task());
         if !paths.is_empty() {
             plan.warnings.push(format!(
                 "no longer writes to {}; the files stay there",
@@ -44,7 +45,7 @@ pub(super) fn describe(
     }
 
     // The others depend on which tasks were moved or replaced.
-    let paths = abandoned_bind_sources(service_id, before, after)?;
+    let paths = abandoned_host_paths(service_id, before, after)?;
     if !paths.is_empty() {
         plan.warnings
             .push(format!("its files stay in {}", list(paths)));
@@ -87,38 +88,58 @@ fn changed_targets(old: &TaskSpec, new: &TaskSpec) -> Vec<String> {
 
 /// Returns the host paths to which `old` can write, but `new` cannot. A database whose directory is
 /// renamed or no longer mounted would start empty.
-fn dropped_bind_sources(old: &TaskSpec, new: &TaskSpec) -> BTreeSet<String> {
-    let kept: BTreeSet<&Path> = data_mounts(new)
-        .map(|mount| Path::new(&mount.source))
-        .collect();
+fn dropped_host_paths(old: &TaskSpec, new: &TaskSpec) -> BTreeSet<String> {
+    // An Engine ignores new options for a volume that it has, so such a volume keeps its path.
     data_mounts(old)
-        .filter(|mount| mount.r#type() == mount::Type::Bind)
-        .filter(|mount| !kept.contains(Path::new(&mount.source)))
-        .map(|mount| mount.source.clone())
+        .filter(|mount| data_mounts(new).all(|kept| kept.source != mount.source))
+        .filter_map(host_path)
+        .filter(|path| !writes_to(new, path))
+        .map(str::to_owned)
         .collect()
 }
 
-/// Returns the host paths of a removed service to which no remaining service writes, as when a
-/// database gets both a new name and a new directory.
-fn abandoned_bind_sources(
+fn writes_to(spec: &TaskSpec, path: &str) -> bool {
+    data_paths(spec).any(|own| Path::new(own) == Path::new(path))
+}
+
+/// Returns the host paths of a removed service that no remaining service takes over, as when a
+/// renamed database gets a new directory, or starts on another node.
+fn abandoned_host_paths(
     service_id: &str,
     before: &ReadTx,
     after: &ReadTx,
 ) -> Result<BTreeSet<String>, StoreError> {
+    let mut paths = BTreeSet::new();
     let Some(old) = before.get::<Service>(service_id)? else {
-        return Ok(BTreeSet::new());
+        return Ok(paths);
     };
-    let mut paths = dropped_bind_sources(old.spec().task(), &TaskSpec::default());
-    if paths.is_empty() || after.get::<Service>(service_id)?.is_some() {
-        return Ok(BTreeSet::new());
+    if after.get::<Service>(service_id)?.is_some() {
+        return Ok(paths);
     }
 
-    for service in after.find::<Service>(By::All)? {
-        for mount in data_mounts(service.spec().task()) {
-            paths.retain(|path| Path::new(path) != Path::new(&mount.source));
+    for path in data_paths(old.spec().task()) {
+        let mut heirs = after.find::<Service>(By::All)?;
+        heirs.retain(|service| writes_to(service.spec().task(), path));
+
+        let mut left_node_ids = node_ids_of(before, service_id)?;
+        for heir in &heirs {
+            left_node_ids = &left_node_ids - &node_ids_of(after, &heir.id)?;
+        }
+        if heirs.is_empty() || !left_node_ids.is_empty() {
+            paths.insert(path.to_owned());
         }
     }
     Ok(paths)
+}
+
+/// Returns the IDs of the nodes on which a service should run.
+fn node_ids_of(view: &ReadTx, service_id: &str) -> Result<BTreeSet<String>, StoreError> {
+    let tasks = view.find::<Task>(By::ServiceId(service_id.to_owned()))?;
+    Ok(tasks
+        .iter()
+        .filter(|task| task::is_runnable(task) && task::is_placed(task))
+        .map(|task| task.node_id.clone())
+        .collect())
 }
 
 /// Returns the targets of the anonymous volumes whose tasks no longer serve. Each new task gets an

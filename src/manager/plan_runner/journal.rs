@@ -54,6 +54,8 @@ pub(super) struct ServiceTrace {
     serving: HashMap<ReplicaKey, BTreeSet<String>>,
     pub serving_before: u64,
     pub fewest_serving: u64,
+    /// Whether a task that served has stopped doing so.
+    pub has_stopped_task: bool,
     /// The number of a job's tasks that were created and have completed.
     pub completions: u64,
     pub has_run_command: bool,
@@ -72,7 +74,7 @@ impl ServiceTrace {
         if is_serving {
             self.serving.entry(key).or_default().insert(task.id.clone());
         } else if let Some(ids) = self.serving.get_mut(&key) {
-            ids.remove(&task.id);
+            self.has_stopped_task |= ids.remove(&task.id);
             if ids.is_empty() {
                 self.serving.remove(&key);
             }

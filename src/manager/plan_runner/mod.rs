@@ -223,10 +223,20 @@ impl PlanRunner {
         self.control.clone()
     }
 
+    /// Returns those of the `images` that no service had before the action. An image that is already
+    /// in use may be gone from its registry, but nodes have pulled it.
+    pub(crate) fn new_images(&self, images: &[ImageRef]) -> Result<Vec<ImageRef>, PlanError> {
+        let services = self.baseline.view.find::<Service>(By::All)?;
+        let mut images = images.to_vec();
+        images.retain(|image| !services.iter().any(|old| report::has_image(old, image)));
+        Ok(images)
+    }
+
     /// Does the action, unless it is a deploy, whose requests have been sent. Then runs the copy
     /// until it is at rest, which takes minutes unless [time is virtual](use_virtual_time).
     ///
-    /// The plan fails if the deploy gives a service one of the `missing_images`.
+    /// The plan fails if the deploy gives a service one of the `missing_images`, which must be
+    /// [new](Self::new_images).
     pub(crate) async fn finish(
         mut self,
         action: &PlanAction,

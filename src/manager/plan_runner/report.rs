@@ -8,12 +8,12 @@ use super::journal::{Journal, ReplicaKey, ServiceTrace, serves};
 use super::{changes, data};
 use crate::api::admin::{ObjectPlan, PlanReport, PlanVerb, ServicePlan, UnplacedReplicas};
 use crate::api::image_ref::ImageRef;
-use crate::api::types::{Service, Task, Volume, mount};
+use crate::api::types::{Service, Task, Volume};
 use crate::api::{task, time};
 use crate::services::model::progress::{Nodes, Progress, is_active};
 use crate::services::model::rollout::dependencies::{Awaited, RESTART_WAIT_MAX, Readiness};
 use crate::services::model::rollout::earlier::EarlierReplicas;
-use crate::services::model::volumes::spec::{data_mounts, local_volumes};
+use crate::services::model::volumes::spec::{data_paths, local_volumes};
 use crate::services::model::wait::{Stage, Waits};
 use crate::services::model::workload::{Goal, Phase, Workload, iteration};
 use crate::storage::{By, ReadTx, StoreError};
@@ -156,7 +156,10 @@ impl Comparison<'_> {
             plan.unplaced
                 .extend(self.unfilled_replicas(old.as_deref(), &service, progress)?);
 
-            if !self.is_unaffected(&plan, old.as_deref(), &service, trace) {
+            if self.is_unaffected(&plan, old.as_deref(), &service, trace) {
+                plan.replaced = 0;
+                plan.moved = 0;
+            } else {
                 plan.effects = effects(&plan, &service, trace);
             }
             plan.warnings = self.warnings(&plan, &service, progress)?;
@@ -167,8 +170,8 @@ impl Comparison<'_> {
     }
 
     /// Returns true if a service was sent unchanged, and its tasks have only finished what they had
-    /// begun. For example, a crashing or periodic task that was waiting for its restart starts in
-    /// the copy and keeps running there, but that is no effect of the deploy.
+    /// begun. For example, a crashing, rejected or periodic task is restarted in the copy and keeps
+    /// running there, but that is no effect of the deploy.
     fn is_unaffected(
         &self,
         plan: &ServicePlan,
@@ -180,8 +183,7 @@ impl Comparison<'_> {
         let was_unsettled = self.states.baseline.unsettled_ids.contains(&service.id);
         let has_run_again =
             trace.has_run_command || old.is_some_and(|old| iteration(old) != iteration(service));
-        let is_disturbed = plan.replaced > 0 || plan.fewest_serving < plan.serving_before;
-        was_sent_unchanged && was_unsettled && !has_run_again && !is_disturbed
+        was_sent_unchanged && was_unsettled && !has_run_again && !trace.has_stopped_task
     }
 
     /// Counts the replicas that had a task, and are now served by a new one.
@@ -326,9 +328,7 @@ impl Comparison<'_> {
             ));
         }
 
-        let binds =
-            data_mounts(service.spec().task()).filter(|mount| mount.r#type() == mount::Type::Bind);
-        let paths = changes::list(binds.map(|mount| mount.source.clone()));
+        let paths = changes::list(data_paths(service.spec().task()).map(str::to_owned));
         if plan.moved > 0 && !paths.is_empty() {
             warnings.push(format!("moves without the files in {paths}"));
         }
@@ -363,20 +363,10 @@ impl Comparison<'_> {
             .awaited_by(after, service, serving, /* old_can_serve */ true)
     }
 
-    /// Returns true if the deploy gives a service a new image that does not exist. An image that
-    /// is already in use may be gone from its registry too, but nodes have pulled it.
-    fn gets_missing_image(&self, sent: &Service) -> Result<bool, StoreError> {
-        let Some(image) = image_of(sent) else {
-            return Ok(false);
-        };
+    /// Returns true if the deploy gives a service a new image that does not exist.
+    fn gets_missing_image(&self, sent: &Service) -> bool {
         let mut missing_images = self.missing_images.iter();
-        if !missing_images.any(|missing| is_same_image(&image, missing)) {
-            return Ok(false);
-        }
-
-        let old_services = self.states.baseline.view.find::<Service>(By::All)?;
-        let mut old_images = old_services.iter().filter_map(|old| image_of(old));
-        Ok(!old_images.any(|old_image| is_same_image(&image, &old_image)))
+        missing_images.any(|missing| has_image(sent, missing))
     }
 
     /// Says why the spec that a client has sent is not rolled out, if it is not.
@@ -393,7 +383,7 @@ impl Comparison<'_> {
         }
 
         // First look for what keeps the rollout from starting.
-        if self.gets_missing_image(&sent)? {
+        if self.gets_missing_image(&sent) {
             let image = &sent.spec().task().container().image;
             return Ok(Some(format!(
                 "image {image} is neither in its registry nor on this host"
@@ -424,13 +414,12 @@ impl Comparison<'_> {
     }
 }
 
-fn image_of(service: &Service) -> Option<ImageRef> {
-    ImageRef::parse(&service.spec().task().container().image).ok()
-}
-
-/// Compares two images by digest if `image` has one, and otherwise by tag. For example, `shop:41`
-/// matches the `shop:41@sha256:…` that an earlier deploy has stored.
-fn is_same_image(image: &ImageRef, other: &ImageRef) -> bool {
+/// Returns true if a service has this image: its digest if `image` has one, and otherwise its tag. For
+/// example, `shop:41` matches the `shop:41@sha256:…` that an earlier deploy has stored.
+pub(super) fn has_image(service: &Service, image: &ImageRef) -> bool {
+    let Ok(other) = ImageRef::parse(&service.spec().task().container().image) else {
+        return false;
+    };
     if image.domain != other.domain || image.path != other.path {
         return false;
     }

@@ -249,6 +249,26 @@ async fn plan_warns_of_a_second_writer_but_gives_no_advice_on_affinity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn plan_names_a_missing_image_once() {
+    // A router without routes is a registry without images.
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let image = format!("{}/shop:24", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, axum::Router::new()).into_future());
+    let node = start_with_service(Swarmd::prepare(&[])).await;
+
+    let deploy = Deploy::start(&node).await.unwrap();
+    let lookup = format!("/distribution/{image}/json");
+    deploy.api.get(&lookup).await.unwrap_err();
+    let mut spec = service("typo");
+    spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
+    deploy.create("services", spec).await;
+
+    let result = format!("{:#?}", deploy.finish().await);
+    assert_contains(&result, "neither in its registry nor on this host");
+    assert_eq!(result.matches(&image).count(), 1, "{result}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn plan_calls_no_plugin_and_sends_no_notification() {
     if !isolation_available() {
         return;

@@ -20,6 +20,14 @@ use swarm_manager::cli::output::sanitize;
 
 const UNEXPECTED: &str = "cannot make a plan: the manager's answer is incomplete or out of order";
 
+/// The ends of the lines with which the CLI warns of a failed lookup. The report has the cause too.
+const LOOKUP_WARNING: [&str; 4] = [
+    "could not be accessed on a registry to record",
+    "independently,",
+    "different nodes running different",
+    "versions of the image.",
+];
+
 /// Plans a drain or the loss of nodes.
 pub async fn plan_for_nodes(context: &Context, kind: Kind) -> anyhow::Result<PlanReport> {
     let action = PlanAction {
@@ -73,7 +81,10 @@ pub async fn plan_deploy(
     session.report_command_exit().await;
     let result = with_spinner("Planning", session.result()).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    print_docker_messages(&stderr, result.as_ref().ok());
+    let report = result.as_ref().ok().and_then(|it| it.report.as_ref());
+    for line in unreported_lines(&stderr, report) {
+        eprintln!("docker would print: {}", sanitize(line));
+    }
     let result = result?;
     let mut report = result.report.context(UNEXPECTED)?;
 
@@ -111,15 +122,14 @@ pub async fn plan_deploy(
     Ok(report)
 }
 
-/// Prints the CLI's warnings and errors, except for those that the report has too.
-fn print_docker_messages(stderr: &str, result: Option<&PlanResult>) {
-    let report = result.and_then(|result| result.report.as_ref());
-    for line in stderr.lines().filter(|line| !line.is_empty()) {
-        let mut reported = report.iter().flat_map(|report| &report.warnings);
-        if !reported.any(|warning| warning.ends_with(line)) {
-            eprintln!("docker would print: {}", sanitize(line));
-        }
+/// Returns the CLI's warnings and errors, except for those that the report has too.
+fn unreported_lines<'a>(stderr: &'a str, report: Option<&PlanReport>) -> Vec<&'a str> {
+    let mut lines: Vec<&str> = stderr.lines().filter(|line| !line.is_empty()).collect();
+    if let Some(report) = report {
+        lines.retain(|line| !LOOKUP_WARNING.iter().any(|end| line.ends_with(end)));
+        lines.retain(|line| !report.warnings.iter().any(|it| it.ends_with(line)));
     }
+    lines
 }
 
 /// An open call. Dropping it ends the plan.
@@ -166,5 +176,33 @@ impl Session {
             plan_response::Step::Result(result) => Ok(result),
             plan_response::Step::DockerSocket(_) => bail!(UNEXPECTED),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cli_repeats_nothing_that_the_report_says() {
+        let stderr = "\
+Ignoring unsupported options: build
+
+image shop:24 could not be accessed on a registry to record
+its digest. Each node will access shop:24 independently,
+possibly leading to different nodes running different
+versions of the image.
+
+service db was stopped
+";
+        let report = PlanReport {
+            warnings: vec!["after this deploy: service db was stopped".into()],
+            ..Default::default()
+        };
+        assert_eq!(
+            unreported_lines(stderr, Some(&report)),
+            ["Ignoring unsupported options: build"]
+        );
+        assert_eq!(unreported_lines(stderr, None).len(), 6);
     }
 }

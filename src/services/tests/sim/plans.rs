@@ -180,7 +180,8 @@ impl Case {
         };
         let runner = PlanRunner::start(copy).await?;
         let deployed = self.deploy(&runner.control(), &store).await;
-        let mut report = runner.finish(&self.action, &self.missing_images).await?;
+        let missing_images = runner.new_images(&self.missing_images)?;
+        let mut report = runner.finish(&self.action, &missing_images).await?;
         if let Err(status) = deployed {
             report.refusal = status.message().to_owned();
         }
