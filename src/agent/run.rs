@@ -86,8 +86,13 @@ impl SessionLoop {
                     tracing::info!("node description changed; reopening session");
                 }
                 Ok(SessionEnd::Failed(reason)) => {
+                    // Every change of the leader ends a session, and the next attempts may fail too.
                     self.backoff = grow_backoff(self.backoff);
-                    tracing::warn!(reason, max_backoff = ?self.backoff, "agent session failed");
+                    if self.backoff < BACKOFF_MAX {
+                        tracing::info!(reason, "agent session ended; reconnecting");
+                    } else {
+                        tracing::warn!(reason, "agent sessions keep failing");
+                    }
                 }
                 Err(fatal) => return fatal,
             }

@@ -328,8 +328,8 @@ async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), Mana
         .map_err(|error| failure(error.to_string()))?
         .map_err(|error| failure(error.to_string()))?;
 
-    tracing::warn!(
-        remedy = "swarmctl cluster resume",
+    tracing::info!(
+        next = "swarmctl cluster resume",
         "restored cluster is paused"
     );
     Ok(())
@@ -648,7 +648,7 @@ async fn force_new_cluster(
         }
 
         preview.plan.execute(&mut data.log, &addr, detached)?;
-        tracing::warn!("forced a new cluster");
+        tracing::info!("forced a new cluster");
         data.members.clear();
         Ok(data)
     })

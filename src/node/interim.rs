@@ -24,7 +24,6 @@ use crate::identity::tls::connect::NotServing;
 use crate::identity::{CertAndKey, Clock, RootCa, SecurityConfig};
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{InterimServer, Listener, bind_remote};
-use crate::storage::dir::remedy::is_systemd_unit;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::OPEN_BYTES_MIN;
 
@@ -39,8 +38,7 @@ pub(super) struct StartFailure {
     pub message: String,
     /// Whether the start may succeed once disk space is freed.
     pub is_disk_full: bool,
-    /// Whether systemd has started a restored state directory. A unit cannot be given
-    /// `--force-new-cluster` for one start, so it waits for `swarmctl cluster recover` instead.
+    /// Whether the state directory was restored, and has yet to be recovered.
     pub awaits_recovery: bool,
     has_raft_data: bool,
 }
@@ -52,8 +50,7 @@ impl StartFailure {
         StartFailure {
             message: error.to_string(),
             is_disk_full: is_disk_full || dir.free_bytes().is_ok_and(|free| free < OPEN_BYTES_MIN),
-            awaits_recovery: is_systemd_unit(dir.path())
-                && matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.awaits_recovery()),
+            awaits_recovery: matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.awaits_recovery()),
             has_raft_data: dir.has_raft_data(),
         }
     }

@@ -44,7 +44,8 @@ pub(crate) fn migrate_managers(managers: &mut [Machine]) {
         pair::spawn(swarmd);
         manager.sh(&format!("docker {join} --listen-addr 0.0.0.0:2378"));
     }
-    managers[0].sh(&format!("swarmctl migrate run {BACKUPS}"));
+    let output = managers[0].sh(&format!("swarmctl migrate run {BACKUPS} 2>&1"));
+    assert!(!output.contains("Warning"), "{output}");
 }
 
 /// Creates a Docker swarm with a task on each host, and migrates its managers.
@@ -92,6 +93,7 @@ fn migrate_and_revert(in_between: &str) {
     let mut managers = [Machine::start(&lan, Setup::Pair)];
     let worker = Machine::start(&lan, Setup::Engine);
     migrate(&mut managers, &worker);
+    managers[0].swarmd().assert_no_warning();
     let [manager] = &managers;
     let containers = || [manager, &worker].map(|machine| machine.sh("docker ps -q"));
     let before = containers();
@@ -106,6 +108,7 @@ fn migrate_and_revert(in_between: &str) {
 
     let output = swarmctl_migrate(manager, &format!("revert {BACKUPS}")).unwrap();
     assert_contains(&output, "Docker keeps no history of changes");
+    assert!(!output.contains("Warning"), "{output}");
     let history = manager.sh(&format!(
         "swarm-db history {flags} $(ls -d $STATE-backups/backup-* | tail -n 1)"
     ));
@@ -117,6 +120,7 @@ fn migrate_and_revert(in_between: &str) {
     );
     manager.wait_output(&on_engine(REPLICAS), "2/2");
     assert_eq!(containers(), before);
+    managers[0].swarmd().assert_no_warning();
 }
 
 mod slow {

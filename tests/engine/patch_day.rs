@@ -67,7 +67,7 @@ fn database_stops_last_and_the_drain_awaits_no_health_check() {
         return;
     }
     let lan = Lan::new();
-    let site = Site::start(&lan, Setup::Pair);
+    let mut site = Site::start(&lan, Setup::Pair);
     let output = site
         .manager
         .sh("swarmctl node drain --wait --yes self 2>&1");
@@ -81,7 +81,13 @@ fn database_stops_last_and_the_drain_awaits_no_health_check() {
         .wait_output("swarmctl doctor | grep -q 'node activate'", "");
     let advice = site.manager.sh("swarmctl doctor || true");
     assert!(!advice.contains("volume release"), "{advice}");
+    site.manager.swarmd().assert_no_warning();
+
+    site.manager.reboot_at(site.manager.host.ip);
+    site.manager
+        .wait_output("docker node ls | grep -c Ready", "2");
     site.activate();
+    site.manager.swarmd().assert_no_warning();
 }
 
 mod bench {

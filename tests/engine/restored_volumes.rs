@@ -138,8 +138,6 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
         assert!(!report.contains(needless), "{report}");
     }
     assert_contains(&report, &format!("Node {},", new.sh("docker node ls -q")));
-    let log = new.swarmd().read_log().join("\n");
-    assert!(!log.contains("cannot start node"), "{log}");
     let advice = new.sh(&format!("swarm-db restore {backup} $STATE-again"));
     assert!(!advice.contains("other nodes"), "{advice}");
 
@@ -152,4 +150,5 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
         "for id in $(docker ps -q); do docker exec $id cat /data/table; done",
         "rows\nrows\nrows",
     );
+    new.swarmd().assert_no_warning();
 }

@@ -268,6 +268,21 @@ impl Swarmd {
         &self.log_lines
     }
 
+    /// Asserts that the log since the last start has no warning or error.
+    #[track_caller]
+    pub fn assert_no_warning(&mut self) {
+        // These report an overloaded machine, whatever the test does.
+        let stalls = [
+            "slow raft log write",
+            "raft thread stalled",
+            "manager was stalled",
+        ];
+        let mut lines = self.read_log().to_vec();
+        lines.retain(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+        lines.retain(|line| !stalls.iter().any(|stall| line.contains(stall)));
+        assert!(lines.is_empty(), "swarmd warned:\n{}", lines.join("\n"));
+    }
+
     pub fn wait_ready(&mut self) {
         self.wait_line(READY_LINE);
     }

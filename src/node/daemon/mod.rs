@@ -55,6 +55,7 @@ use crate::node::preflight::open_state_dir;
 use crate::raft::RecoveryRequest;
 use crate::runtime::blocking;
 use crate::storage::backup::restore::discard_interrupted;
+use crate::storage::dir::remedy::is_systemd_unit;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::dir::{ballast, quarantine};
@@ -645,17 +646,21 @@ impl Daemon {
         error: anyhow::Error,
     ) -> anyhow::Result<Phase> {
         let failure = StartFailure::new(&error, &self.state_dir);
-        let can_wait = self.wait_for_init || failure.is_disk_full || failure.awaits_recovery;
+
+        // A systemd unit cannot be given `--force-new-cluster` for one start, so with restored state
+        // it waits for `swarmctl cluster recover` instead.
+        let awaits_recovery = failure.awaits_recovery
+            && (self.wait_for_init || is_systemd_unit(self.state_dir.path()));
+        let can_wait = self.wait_for_init || failure.is_disk_full || awaits_recovery;
 
         // Unlocking a restored backup has succeeded; its recovery is the next command.
-        let is_unlocked = failure.awaits_recovery && matches!(on_failure, OnFailure::Keep);
+        let is_unlocked = awaits_recovery && matches!(on_failure, OnFailure::Keep);
         if let Some(reply) = reply.take_if(|_| is_unlocked) {
             let _ = reply.send(Ok(Outcome::default()));
         }
 
         // An existing node keeps its data, and a failed recovery returns to the previous
         // configuration. A new node is erased, unless it may have joined the raft group.
-        let awaits_recovery = failure.awaits_recovery;
         let is_recovery = matches!(on_failure, OnFailure::Resume(_));
         let next = match on_failure {
             OnFailure::Keep if reply.is_none() && !can_wait => {

@@ -519,7 +519,7 @@ impl RaftMembership for MembershipService {
         // Raft allows only one configuration change at a time, so wait for each.
         for (mut kind, member) in changes {
             if kind == ChangeKind::AddLearner && has_engine {
-                tracing::warn!("group has Docker Engine managers; adding a voter directly");
+                tracing::info!("group has Docker Engine managers; adding a voter directly");
                 kind = ChangeKind::Add;
             }
             self.member.change(kind, member).await.map_err(rejection)?;

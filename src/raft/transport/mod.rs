@@ -12,6 +12,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod handshake;
+mod outages;
 mod peer;
 mod resumable;
 mod send_queue;
@@ -35,6 +36,7 @@ use crate::identity::SecurityConfig;
 use crate::raft::inbox::Request;
 use crate::storage::Store;
 use handshake::{Capabilities, PeerDirectory};
+use outages::Outages;
 use peer::Peer;
 
 /// The shortest interval between switches of a failing link to another address; see `reroute`.
@@ -75,6 +77,7 @@ struct Shared {
     /// Set right after the member has started.
     member: OnceLock<Handle>,
     contacts: Mutex<BTreeMap<u64, Contact>>,
+    outages: Mutex<Outages>,
     /// The capabilities of each peer that was reached; `None` for a Docker Engine.
     capabilities: Mutex<BTreeMap<u64, Option<Arc<Capabilities>>>>,
     directory: Arc<PeerDirectory>,
@@ -88,10 +91,19 @@ impl Shared {
             let id = format!("{raft_id:x}");
             if contact == Contact::Reachable {
                 tracing::info!(raft_id = id, "peer became reachable");
+                self.outages.lock().end(raft_id);
                 self.report(Request::Reconnected);
             } else if matches!(previous, None | Some(Contact::Reachable)) {
-                tracing::warn!(raft_id = id, "peer became unreachable");
+                tracing::info!(raft_id = id, "peer became unreachable");
+                self.outages.lock().begin(raft_id, Instant::now());
             }
+        }
+        if contact != Contact::Reachable && self.outages.lock().take_due(raft_id, Instant::now()) {
+            tracing::warn!(
+                raft_id = format!("{raft_id:x}"),
+                remedy = "swarmctl doctor",
+                "peer stays unreachable"
+            );
         }
 
         // Report every refusal, because a late message of a dead leader undoes the first report.
@@ -158,6 +170,7 @@ impl Transport {
             snapshot_permits: Semaphore::new(SNAPSHOTS_MAX),
             member: OnceLock::new(),
             contacts: Mutex::default(),
+            outages: Mutex::default(),
             capabilities: Mutex::default(),
             directory,
         });
@@ -258,6 +271,7 @@ impl Outbox for Transport {
                 peer.stop_after_grace_period();
             }
             self.shared.contacts.lock().remove(&id);
+            self.shared.outages.lock().end(id);
             self.shared.capabilities.lock().remove(&id);
         }
     }
