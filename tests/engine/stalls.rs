@@ -227,6 +227,24 @@ mod slow {
 
     #[test]
     #[ignore = "slow: make test-slow"]
+    fn large_entry_crosses_a_thin_link_without_an_election() {
+        let Some(site) = Site::start(Setup::Pair) else {
+            return;
+        };
+        let leader = &site.machines[0];
+        let term = leader.sh(TERM);
+
+        // The entry takes over 30 s, which is longer than any timeout of raft or of the transport.
+        for follower in &site.hosts()[1..] {
+            follower.limit_link("100kbit");
+        }
+        let _ = leader.try_sh("head -c 400000 /dev/urandom | docker config create large -");
+        leader.wait_output("docker config ls --format {{.Name}}", "large");
+        assert_eq!(leader.sh(TERM), term);
+    }
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
     fn longer_pause_of_the_leader_or_all_links_restarts_no_task() {
         let Some(site) = Site::start(Setup::Pair) else {
             return;

@@ -251,6 +251,14 @@ pub(super) fn give_up_leader<S: Storage>(raft: &mut Raft<S>, peer: u64, reason: 
     }
 }
 
+/// Restarts a follower's election timeout if a fragment has come from its leader, whose heartbeats
+/// wait behind the rest of that message.
+pub(super) fn observe_fragment<S: Storage>(raft: &mut Raft<S>, from: u64) {
+    if raft.state == StateRole::Follower && raft.leader_id == from {
+        raft.election_elapsed = 0;
+    }
+}
+
 /// Tells the other voters that this former leader has stepped down, which spares them the election
 /// timeout. The message is a pre-vote for an empty log: no member grants it, but each gives up its
 /// leader in [`observe_campaign`].

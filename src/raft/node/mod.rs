@@ -18,6 +18,7 @@ mod divergence;
 mod election;
 mod first_election;
 mod leadership;
+mod links;
 mod read_index;
 pub(super) mod recent;
 mod replication;
@@ -52,11 +53,12 @@ use divergence::DivergenceMark;
 use election::ElectionTimer;
 use first_election::FirstElection;
 use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
+use links::Links;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
 use read_index::ReadIndex;
 use recent::Recent;
-use replication::Replication;
+use replication::{Connection, Replication};
 use resignation::Resignation;
 use rollback::RollbackGuard;
 use std::sync::Arc;
@@ -116,6 +118,7 @@ pub(super) struct Node<L: LogStore> {
     divergence: DivergenceMark,
     replication: Replication,
     resignation: Resignation,
+    links: Links,
     /// `None` once this member has caught up with a leader.
     first_election: Option<FirstElection>,
     leader_state: LeaderState,
@@ -179,6 +182,7 @@ impl<L: LogStore> Node<L> {
             divergence: DivergenceMark::load(log.log())?,
             replication: Replication::new(config.wedge_timeout),
             resignation: Resignation::new(config.progress_timeouts, now),
+            links: Links::new(config.raft_id, now),
             first_election: Some(FirstElection::new(config.election_timeout())),
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
@@ -373,8 +377,7 @@ impl<L: LogStore> Node<L> {
 
     /// Updates the voters' progress, and makes a leader resign if its quorum stores nothing.
     fn poll_replication(&mut self, elapsed: Duration, now: Instant) {
-        self.resignation
-            .probe_links(&self.members, &mut *self.outbox, now);
+        self.links.poll(&self.members, &mut *self.outbox, now);
         let Some(leader) = self.leader() else { return };
         let election_timeout = self.timer.election_timeout(&self.members, &*self.outbox);
 
@@ -382,8 +385,16 @@ impl<L: LogStore> Node<L> {
         if !self.is_leader() {
             let report = self.health_of(leader);
             self.replication.set_stalled(&report.stalled_voters);
-            self.resignation.observe_leader(election_timeout, now);
+            let has_lossy_link = self.links.is_lossy(&self.members, &*self.outbox);
+            self.resignation
+                .observe_leader(has_lossy_link, election_timeout, now);
             return;
+        }
+
+        // A voter cannot answer the heartbeats that wait behind a large entry. Its transport
+        // acknowledges the fragments, which must keep raft-rs from taking it for silent.
+        for (&id, progress) in self.raw.raft.mut_prs().iter_mut() {
+            progress.recent_active |= self.outbox.is_receiving(id);
         }
 
         // The leader records for how long each voter has stored nothing new.
@@ -392,15 +403,15 @@ impl<L: LogStore> Node<L> {
         self.replication.retain_followers(&self.members, leader);
         for (&id, progress) in raft.prs().iter() {
             if id != leader && self.members.is_voter(id) {
-                let is_reachable = self.is_reachable(id);
+                let connection = self.connection_to(id);
                 self.replication
-                    .observe(id, progress, last_index, is_reachable, elapsed);
+                    .observe(id, progress, last_index, connection, elapsed);
             }
         }
 
         // Heartbeats may pass a link that drops large messages, so raft alone would keep this
         // leader.
-        if self.resignation.begin_if_due(
+        if let Some(stuck_voters) = self.resignation.begin_if_due(
             raft,
             &self.members,
             &self.replication,
@@ -410,6 +421,19 @@ impl<L: LogStore> Node<L> {
         ) {
             tracing::error!(last_index, "entries reach no quorum; stepping down");
             self.step_down();
+            for raft_id in stuck_voters {
+                self.links.suspect(raft_id);
+            }
+        }
+    }
+
+    fn connection_to(&self, raft_id: u64) -> Connection {
+        if self.outbox.is_receiving(raft_id) {
+            Connection::Receiving
+        } else if self.is_reachable(raft_id) {
+            Connection::Up
+        } else {
+            Connection::Down
         }
     }
 
@@ -515,12 +539,12 @@ impl<L: LogStore> Node<L> {
         if self.is_leader() {
             stalled_voters.extend(self.replication.stalled().iter().copied());
         }
+        let unreachable_voters = self.members.voters().filter(|id| !self.is_reachable(*id));
         RaftHealth {
             stalled_voters,
+            unreachable_voters: unreachable_voters.collect(),
             stalled: self.disk_space.restriction().error.is_some() || self.watchdog.is_wedged(),
-            lossy_link: self
-                .resignation
-                .has_lossy_link(&self.members, &*self.outbox),
+            lossy_link: self.links.is_lossy(&self.members, &*self.outbox),
             diverged: self.divergence.is_set(),
         }
     }
@@ -683,7 +707,11 @@ impl<L: LogStore> Node<L> {
                     self.replication.record_transfer(raft_id, status);
                     self.raw.report_snapshot(raft_id, status);
                 }
-                Request::ProbeArrived { raft_id } => self.resignation.record_probe_arrived(raft_id),
+                Request::ProbeArrived { raft_id } => self.links.record_probe_arrived(raft_id),
+                Request::ProbeLost { raft_id } => self.links.record_probe_lost(raft_id),
+                Request::FragmentArrived { raft_id } => {
+                    election::observe_fragment(&mut self.raw.raft, raft_id);
+                }
                 Request::MarkDiverged { reply } => {
                     tracing::error!("state differs from the majority; this manager will not lead");
                     self.divergence = DivergenceMark::Unstored(reply);

@@ -3,6 +3,7 @@
 //! A response proves little. A manager with a frozen disk still acknowledges messages in its
 //! transport, and a link with a wrong MTU carries heartbeats but no large entry. A voter therefore
 //! makes progress only if it has the whole log, its match index grows, or it receives a snapshot.
+//! The time in which a large entry is arriving there does not count against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,6 +19,18 @@ const INSTALL_TIME_PER_MIB: Duration = Duration::from_secs(2);
 /// The snapshots that count as progress while the match index does not grow. raft-rs would send
 /// them forever to a voter that loses or discards each one.
 const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
+/// The longest time that arriving entries excuse while the match index does not grow. A link that
+/// breaks in the middle of each attempt would otherwise block all writes forever.
+const RECEIVING_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The transport's view of a voter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Connection {
+    Down,
+    Up,
+    /// The fragments of a large message are arriving.
+    Receiving,
+}
 
 /// The history of one voter since its match index last grew.
 #[derive(Default)]
@@ -28,6 +41,8 @@ struct Follower {
     /// The part of `waited` in which the voter was reachable. A manager that returns after a long
     /// downtime must not be reported before it had a chance to catch up.
     waited_while_reachable: Duration,
+    /// The time in which large messages were arriving, which is not part of `waited`.
+    received_for: Duration,
     /// The outcome of the last snapshot transfer.
     last_transfer: Option<SnapshotStatus>,
     is_transfer_running: bool,
@@ -103,7 +118,7 @@ impl Replication {
         raft_id: u64,
         progress: &Progress,
         last_index: u64,
-        is_reachable: bool,
+        connection: Connection,
         elapsed: Duration,
     ) {
         let follower = self.followers.entry(raft_id).or_default();
@@ -118,11 +133,18 @@ impl Replication {
             return;
         }
 
+        // An arriving entry only stops the timers. Restarting them would hide a voter that receives
+        // one entry after another and stores none.
+        if connection == Connection::Receiving && follower.received_for < RECEIVING_TIME_MAX {
+            follower.received_for += elapsed;
+            return;
+        }
+
         // Otherwise it lags. It counts as stalled only for the time in which it was reachable, and
         // not while a snapshot is reaching it.
         follower.is_transfer_running = progress.state == ProgressState::Snapshot;
         follower.waited += elapsed;
-        if is_reachable {
+        if connection != Connection::Down {
             follower.waited_while_reachable += elapsed;
         }
 
@@ -184,7 +206,7 @@ mod tests {
     struct Fixture {
         replication: Replication,
         progress: Progress,
-        is_reachable: bool,
+        connection: Connection,
     }
 
     impl Fixture {
@@ -192,7 +214,7 @@ mod tests {
             Fixture {
                 replication: Replication::new(TIMEOUT),
                 progress: Progress::new(1, 1),
-                is_reachable: true,
+                connection: Connection::Up,
             }
         }
 
@@ -203,7 +225,7 @@ mod tests {
                     VOTER,
                     &self.progress,
                     LAST_INDEX,
-                    self.is_reachable,
+                    self.connection,
                     second,
                 );
             }
@@ -228,12 +250,23 @@ mod tests {
     fn downtime_neither_counts_as_a_stall_nor_hides_one() {
         let mut voter = Fixture::new();
         assert!(!voter.is_stalled_after(20));
-        voter.is_reachable = false;
+        voter.connection = Connection::Down;
         assert!(!voter.is_stalled_after(100));
         assert!(voter.replication.is_stuck(VOTER, TIMEOUT));
 
-        voter.is_reachable = true;
+        voter.connection = Connection::Up;
         assert!(!voter.is_stalled_after(9));
+        assert!(voter.is_stalled_after(1));
+    }
+
+    #[test]
+    fn arriving_entry_stops_the_timer_for_at_most_a_minute() {
+        let mut voter = Fixture::new();
+        assert!(!voter.is_stalled_after(20));
+
+        voter.connection = Connection::Receiving;
+        assert!(!voter.is_stalled_after(69));
+        assert!(!voter.replication.is_stuck(VOTER, TIMEOUT));
         assert!(voter.is_stalled_after(1));
     }
 

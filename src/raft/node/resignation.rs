@@ -4,11 +4,7 @@
 //! transfer leadership either, because a successor would first need the entries that do not arrive.
 //! So it steps down. Its log is the longest and would win the next election, so it then pauses its
 //! campaigns. The pause has a bound, because the others may be unable to elect a leader without it.
-//!
-//! As a follower it sends only small messages, and would look healthy. It therefore probes the
-//! links that failed with a large message, and reports a fault until the probes arrive.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use raft::{Raft, Storage};
@@ -22,8 +18,6 @@ use crate::raft::transport::Outbox;
 const PAUSE_TIMEOUTS: u32 = 2;
 /// The most times that the wait for progress doubles.
 const DOUBLINGS_MAX: u32 = 2;
-/// The interval between the probes of a suspect link.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The decision to resign, and the consequences of earlier resignations.
 pub(super) struct Resignation {
@@ -35,9 +29,6 @@ pub(super) struct Resignation {
     doublings: u32,
     /// The earliest time of the next campaign.
     paused_until: Instant,
-    /// The voters that stored nothing before the resignation, and that no probe has reached since.
-    suspect_links: BTreeSet<u64>,
-    next_probe: Instant,
 }
 
 impl Resignation {
@@ -47,12 +38,11 @@ impl Resignation {
             committed: 0,
             doublings: 0,
             paused_until: now,
-            suspect_links: BTreeSet::new(),
-            next_probe: now,
         }
     }
 
-    /// Returns whether the leader must resign now, and if so begins the pause.
+    /// Decides whether the leader must resign now. If so, begins the pause and returns the voters
+    /// that have stored nothing.
     pub(crate) fn begin_if_due<S: Storage>(
         &mut self,
         raft: &Raft<S>,
@@ -61,47 +51,51 @@ impl Resignation {
         outbox: &dyn Outbox,
         election_timeout: Duration,
         now: Instant,
-    ) -> bool {
+    ) -> Option<Vec<u64>> {
         // If nothing was committed since the last resignation, that did not help. Back off.
         if raft.raft_log.committed != self.committed {
             self.doublings = 0;
         }
         let limit = election_timeout.mul_f64(self.progress_timeouts) * 2u32.pow(self.doublings);
         if is_quorum(members, |id| !replication.is_stuck(id, limit)) {
-            return false;
+            return None;
         }
 
         // raft-rs deposes a leader whose quorum is silent, and that leader needs no pause.
-        let responds = |id| raft.prs().get(id).is_some_and(|peer| peer.recent_active);
-        if !is_quorum(members, |id| id == raft.id || responds(id)) {
-            return false;
+        if !is_quorum(members, |id| id == raft.id || responds(raft, id)) {
+            return None;
         }
 
-        // A leader that cannot be replaced still serves reads. A voter that is merely silent counts
-        // here, because the other voters may reach it.
-        if !is_quorum(members, |id| id != raft.id && !outbox.is_stopped(id)) {
-            return false;
+        // A leader that cannot be replaced still serves reads, and names the voters at fault.
+        if !is_quorum(members, |id| {
+            id != raft.id && !is_down(raft, members, outbox, id)
+        }) {
+            return None;
         }
 
-        // Resign, and stay out of the next elections so that another voter can win. Remember the
-        // links that failed, to probe them.
+        // Resign, and stay out of the next elections so that another voter can win.
         self.committed = raft.raft_log.committed;
         self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         self.paused_until = now + election_timeout * PAUSE_TIMEOUTS;
-        self.suspect_links = members
+
+        let stuck = members
             .voters()
-            .filter(|id| replication.is_stuck(*id, limit))
-            .collect();
-        true
+            .filter(|id| replication.is_stuck(*id, limit));
+        Some(stuck.collect())
     }
 
     /// Records that another member leads, which ends the pause.
     ///
-    /// While a link is suspect, the others also get a head start in the next election. Otherwise
-    /// two of five managers with bad links could take turns as leader forever.
-    pub(crate) fn observe_leader(&mut self, election_timeout: Duration, now: Instant) {
+    /// If this member's link is lossy, the others also get a head start in the next election.
+    /// Otherwise two of five managers with bad links could take turns as leader forever.
+    pub(crate) fn observe_leader(
+        &mut self,
+        has_lossy_link: bool,
+        election_timeout: Duration,
+        now: Instant,
+    ) {
         self.paused_until = now;
-        if !self.suspect_links.is_empty() {
+        if has_lossy_link {
             self.paused_until += election_timeout / 2;
         }
     }
@@ -109,38 +103,39 @@ impl Resignation {
     pub(crate) fn is_paused(&self, now: Instant) -> bool {
         now < self.paused_until
     }
+}
 
-    /// Probes the suspect links, if that is due.
-    pub(crate) fn probe_links(&mut self, members: &Members, outbox: &mut dyn Outbox, now: Instant) {
-        self.suspect_links.retain(|id| members.is_voter(*id));
-        if self.suspect_links.is_empty() || now < self.next_probe {
-            return;
-        }
+/// Returns whether a voter has recently responded to the leader.
+fn responds<S: Storage>(leader: &Raft<S>, raft_id: u64) -> bool {
+    let progress = leader.prs().get(raft_id);
+    progress.is_some_and(|progress| progress.recent_active)
+}
 
-        self.next_probe = now + PROBE_INTERVAL;
-        for raft_id in &self.suspect_links {
-            outbox.probe_link(*raft_id);
-        }
+/// Returns whether a voter could take no part in an election.
+///
+/// Silence towards the leader does not prove that, because the leader's own link is in doubt. The
+/// voters that respond must also report that they cannot reach this voter.
+fn is_down<S: Storage>(
+    leader: &Raft<S>,
+    members: &Members,
+    outbox: &dyn Outbox,
+    raft_id: u64,
+) -> bool {
+    if outbox.is_stopped(raft_id) {
+        return true;
+    }
+    if responds(leader, raft_id) {
+        return false;
     }
 
-    pub(crate) fn record_probe_arrived(&mut self, raft_id: u64) {
-        self.suspect_links.remove(&raft_id);
-    }
-
-    /// Returns whether this member's link seems to lose large messages.
-    pub(crate) fn has_lossy_link(&self, members: &Members, outbox: &dyn Outbox) -> bool {
-        // If probes reach a quorum, the fault is at the other end of the remaining links.
-        if self.suspect_links.is_empty()
-            || is_quorum(members, |id| !self.suspect_links.contains(&id))
-        {
-            return false;
-        }
-
-        // A probe of a peer that is down fails too, but says nothing about the link.
-        self.suspect_links
-            .iter()
-            .any(|id| outbox.is_reachable(*id) != Some(false))
-    }
+    let mut witnesses = members
+        .voters()
+        .filter(|id| *id != leader.id && responds(leader, *id));
+    witnesses.all(|witness| {
+        let capabilities = outbox.capabilities(witness);
+        let health = capabilities.as_ref().and_then(|peer| peer.health.as_ref());
+        health.is_some_and(|health| health.unreachable_voters.contains(&raft_id))
+    })
 }
 
 /// Returns whether the voters that meet `condition` form a quorum.

@@ -274,7 +274,13 @@ async fn message_stream_acknowledges_and_reports_removal() {
     let (messages, outgoing) = tokio::sync::mpsc::channel(10);
     let stream = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut acks = peer.messages(stream).await.unwrap().into_inner();
-    let send = async |message| messages.send(PeerMessage { message }).await.unwrap();
+    let send = async |message| {
+        let item = PeerMessage {
+            message,
+            ..PeerMessage::default()
+        };
+        messages.send(item).await.unwrap();
+    };
     send(None).await;
     assert_eq!(acks.message().await.unwrap().unwrap().received, 1);
     for _ in 0..5 {

@@ -11,6 +11,7 @@
 //! Addresses come from the committed configuration and from the [`handshake`].
 
 pub(crate) mod admission;
+mod fragments;
 pub(crate) mod handshake;
 mod outages;
 mod peer;
@@ -286,6 +287,10 @@ impl Outbox for Transport {
         Some(self.shared.contacts.lock().get(&raft_id) == Some(&Contact::Reachable))
     }
 
+    fn is_receiving(&self, raft_id: u64) -> bool {
+        self.peers.get(&raft_id).is_some_and(Peer::is_receiving)
+    }
+
     fn is_stopped(&self, raft_id: u64) -> bool {
         self.shared.contacts.lock().get(&raft_id) == Some(&Contact::Stopped)
     }
@@ -312,12 +317,18 @@ pub trait Outbox: Send + 'static {
     /// Applies a new raft membership.
     fn set_members(&mut self, _members: &Members) {}
 
-    /// Sends a peer a large message, and reports `Request::ProbeArrived` if it arrives.
+    /// Sends a peer a large message, and reports `Request::ProbeArrived` or `ProbeLost`. Reports
+    /// nothing if the peer is unreachable.
     fn probe_link(&mut self, _raft_id: u64) {}
 
     /// Returns whether a peer is reachable, if known.
     fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
         None
+    }
+
+    /// Returns whether a peer is in the middle of receiving a large message.
+    fn is_receiving(&self, _raft_id: u64) -> bool {
+        false
     }
 
     /// Returns whether a peer is known not to run: its host refuses connections, or it responds

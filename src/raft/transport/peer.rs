@@ -4,6 +4,7 @@
 //! A background task sends them, and reconnects if acknowledgements stop or the connection closes.
 //! A peer without the streaming RPC gets one call per message.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::send_queue::Queue;
-use super::{Contact, Shared, handshake, snapshot};
+use super::{Contact, Shared, fragments, handshake, snapshot};
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::admin::{CapabilitiesRequest, PeerMessage};
 use crate::api::raftpb;
@@ -33,8 +34,8 @@ use crate::runtime::Backoff;
 /// after a link was down for 8 s, TCP would not retransmit for another 5 s, but a new connection
 /// works at once. Raft repeats what was lost.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The additional time for each unacknowledged byte, so that a large entry can cross a thin link
-/// instead of being sent again and again.
+/// The additional time for each unacknowledged byte, so that a fragment or a whole entry can
+/// cross a thin link instead of being sent again and again.
 const SEND_TIME_PER_BYTE: Duration = Duration::from_micros(16);
 /// The limit on both together, which leaves time to reconnect within the default election timeout.
 const SEND_TIMEOUT_MAX: Duration = Duration::from_secs(8);
@@ -56,6 +57,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The size of a probe, which fills several packets even with jumbo frames.
 const PROBE_BYTES: usize = 32 * 1024;
+/// The time after which a probe counts as lost. It ends before the next probe would cancel it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to a peer's task, which stops when this is dropped.
 pub(crate) struct Peer {
@@ -72,6 +75,8 @@ struct PeerLink {
     queue: Queue,
     /// Whether the last attempt to reach the peer failed.
     failing: AtomicBool,
+    /// Whether the last acknowledgement on the open stream was for a part of a message.
+    receiving: AtomicBool,
 }
 
 impl Peer {
@@ -82,6 +87,7 @@ impl Peer {
             addr: addr.to_owned(),
             queue: Queue::default(),
             failing: AtomicBool::new(false),
+            receiving: AtomicBool::new(false),
         });
         let task = PeerTask {
             link: link.clone(),
@@ -104,6 +110,10 @@ impl Peer {
         self.link.failing.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.link.receiving.load(Ordering::Relaxed)
+    }
+
     /// Queues a message, or returns false if the queue is full. Snapshots bypass the queue, because
     /// it is cleared when the connection fails, and raft-rs must learn each snapshot's outcome.
     pub(crate) fn send(&self, message: raftpb::Message) -> bool {
@@ -118,10 +128,8 @@ impl Peer {
     pub(crate) fn probe_link(&mut self) {
         let link = self.link.clone();
         let task = self.link.shared.runtime.spawn(async move {
-            if tokio::time::timeout(SEND_TIMEOUT_MAX, link.send_probe()).await == Ok(true) {
-                link.shared.report(Request::ProbeArrived {
-                    raft_id: link.raft_id,
-                });
+            if let Some(outcome) = link.send_probe().await {
+                link.shared.report(outcome);
             }
         });
         self._probe = Some(AbortOnDropHandle::new(task));
@@ -137,20 +145,24 @@ impl Peer {
 }
 
 impl PeerLink {
-    /// Sends a large request, and returns whether the peer responded. The request has a connection
-    /// of its own, because a lost packet blocks all messages behind it.
-    async fn send_probe(&self) -> bool {
-        let Ok(channel) = connect_manager(&self.shared.security, &self.addr).await else {
-            return false;
-        };
+    /// Sends a large request, and returns the outcome unless the peer is unreachable. The request
+    /// has a connection of its own, because a lost packet blocks all messages behind it.
+    async fn send_probe(&self) -> Option<Request> {
+        let raft_id = self.raft_id;
+        let channel = connect_manager(&self.shared.security, &self.addr).await;
+        let mut client = PeerClient::new(channel.ok()?);
 
         let request = CapabilitiesRequest {
             padding: vec![0; PROBE_BYTES],
         };
-        match PeerClient::new(channel).capabilities(request).await {
-            Ok(_) => true,
+        match tokio::time::timeout(PROBE_TIMEOUT, client.capabilities(request)).await {
+            Ok(Ok(_)) => Some(Request::ProbeArrived { raft_id }),
             // A Docker Engine lacks this call, so its link cannot be tested.
-            Err(status) => status.code() == Code::Unimplemented,
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                Some(Request::ProbeArrived { raft_id })
+            }
+            Ok(Err(_)) => None,
+            Err(_) => Some(Request::ProbeLost { raft_id }),
         }
     }
 
@@ -284,8 +296,11 @@ impl PeerTask {
                 Err(Status::unavailable("address is used by another member"))
             }
             Ok(Some(capabilities)) => {
+                let feature_level = capabilities.feature_level;
                 shared.set_capabilities(raft_id, Some(capabilities));
-                self.stream(connection).await
+                let result = self.stream(connection, feature_level).await;
+                self.link.receiving.store(false, Ordering::Relaxed);
+                result
             }
             Ok(None) => {
                 shared.set_capabilities(raft_id, None);
@@ -313,8 +328,8 @@ impl PeerTask {
         }
     }
 
-    /// Sends messages over one stream.
-    async fn stream(&mut self, connection: &Connection) -> Result<(), Status> {
+    /// Sends messages over one stream, to a peer with the given feature level.
+    async fn stream(&mut self, connection: &Connection, feature_level: u32) -> Result<(), Status> {
         let stop = CancellationToken::new();
         // Ends the stream on return, or it would keep taking messages from the queue.
         let _stop = stop.clone().drop_guard();
@@ -323,6 +338,8 @@ impl PeerTask {
             link: self.link.clone(),
             sent: sent.clone(),
             idle: Duration::ZERO,
+            accepts_fragments: feature_level >= handshake::FEATURE_LEVEL_FRAGMENTS,
+            pending: VecDeque::new(),
         };
         let messages = stream::unfold(outgoing, |mut outgoing| async {
             let message = outgoing.next().await;
@@ -345,6 +362,7 @@ impl PeerTask {
                 ack = acks.message() => match ack? {
                     Some(ack) => {
                         unacked.acknowledge(ack.received, Instant::now());
+                        self.link.receiving.store(ack.is_receiving, Ordering::Relaxed);
                         self.link.shared.set_fault(self.link.raft_id, ack);
                         self.on_response();
                     }
@@ -402,15 +420,27 @@ struct Outgoing {
     sent: Arc<Mutex<Sent>>,
     /// The idle time before the next keepalive. Initially zero, to get an early acknowledgement.
     idle: Duration,
+    accepts_fragments: bool,
+    /// The rest of the message that was last taken from the queue.
+    pending: VecDeque<PeerMessage>,
 }
 
 impl Outgoing {
     async fn next(&mut self) -> PeerMessage {
-        let message = tokio::time::timeout(self.idle, self.link.queue.next()).await;
-        let message = PeerMessage {
-            message: message.ok(),
-        };
+        if self.pending.is_empty()
+            && let Ok(message) = tokio::time::timeout(self.idle, self.link.queue.next()).await
+        {
+            if self.accepts_fragments {
+                self.pending.extend(fragments::split(message));
+            } else {
+                self.pending.push_back(fragments::whole(message));
+            }
+        }
+
+        // If the queue stayed empty, send an empty message as a keepalive.
+        let message = self.pending.pop_front().unwrap_or_default();
         self.idle = KEEPALIVE_INTERVAL;
+
         let mut sent = self.sent.lock();
         sent.messages += 1;
         sent.bytes += message.encoded_len() as u64;

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{MembershipService, Nodes, unknown_status};
+use super::fragments::Assembler;
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{ChunkError, validate_next_chunk};
@@ -37,6 +38,7 @@ use crate::identity::Caller;
 use crate::raft::convert::{self, ConvertError};
 use crate::raft::error::RaftError;
 use crate::raft::handle::Handle;
+use crate::raft::inbox;
 use crate::raft::membership::Members;
 use crate::runtime::blocking;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
@@ -414,12 +416,16 @@ impl PeerService {
         PeerServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    fn handle_message(&self, caller: &Caller, message: PeerMessage) -> Result<(), Status> {
+    fn handle_message(
+        &self,
+        caller: &Caller,
+        message: Option<raftpb::Message>,
+    ) -> Result<(), Status> {
         match &self.raft {
             Some(raft) if !raft.member.is_running() => {
                 Err(Status::unavailable(handshake::NOT_SERVING))
             }
-            Some(raft) => raft.process(caller, message.message),
+            Some(raft) => raft.process(caller, message),
             None => Ok(()),
         }
     }
@@ -489,6 +495,7 @@ impl Peer for PeerService {
             },
             service: self.clone(),
             incoming: request.into_inner(),
+            assembler: Assembler::default(),
             received: 0,
             acked: 0,
             next_ack_at: Instant::now(),
@@ -507,6 +514,7 @@ struct InboundStream {
     service: PeerService,
     caller: Caller,
     incoming: Streaming<PeerMessage>,
+    assembler: Assembler,
     /// The number of messages received, and the number acknowledged.
     received: u64,
     acked: u64,
@@ -524,7 +532,30 @@ impl InboundStream {
             fault: status.storage_error.unwrap_or_default(),
             damaged_dir: status.damaged_dir,
             health: Some(status.health),
+            is_receiving: self.assembler.is_incomplete(),
         }
+    }
+
+    /// Tells the raft member that the peer is alive, although its heartbeats are held up.
+    fn report_fragment(&self) {
+        let Some(raft) = &self.service.raft else {
+            return;
+        };
+
+        let members = raft.member.configuration();
+        let sender = members
+            .members()
+            .find(|member| member.node_id == self.caller.node_id);
+        if let Some(sender) = sender {
+            let raft_id = sender.raft_id;
+            raft.member
+                .report(inbox::Request::FragmentArrived { raft_id });
+        }
+    }
+
+    fn receive(&mut self, item: PeerMessage) -> Result<(), Status> {
+        let message = self.assembler.push(item)?;
+        self.service.handle_message(&self.caller, message)
     }
 
     /// Processes messages until an acknowledgement is due. Returns `None` when the stream ends.
@@ -538,6 +569,9 @@ impl InboundStream {
                 () = tokio::time::sleep_until(self.next_ack_at), if has_unacked => {
                     self.acked = self.received;
                     self.next_ack_at = Instant::now() + ACK_INTERVAL;
+                    if self.assembler.is_incomplete() {
+                        self.report_fragment();
+                    }
                     return Some(Ok(self.ack()));
                 }
                 message = self.incoming.message() => {
@@ -545,7 +579,7 @@ impl InboundStream {
                         Ok(message) => message?,
                         Err(status) => return Some(Err(status)),
                     };
-                    if let Err(status) = self.service.handle_message(&self.caller, message) {
+                    if let Err(status) = self.receive(message) {
                         return Some(Err(status));
                     }
                     self.received += 1;

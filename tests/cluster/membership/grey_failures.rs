@@ -80,7 +80,7 @@ mod slow {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-slow"]
     async fn leader_whose_link_drops_large_packets_is_replaced_and_named() {
-        let group = Group::start_with_slow_elections(3).await;
+        let mut group = Group::start_with_slow_elections(3).await;
         let leader = group.wait_leader().await;
         let others = [(leader + 1) % 3, (leader + 2) % 3];
         let name = name_of(&group, leader).await;
@@ -98,11 +98,15 @@ mod slow {
         println!("writes resumed after {:?}", broken_at.elapsed());
         assert_within(broken_at.elapsed(), Duration::from_secs(30));
 
-        let finding = format!("manager {name} stepped down as leader");
+        let finding = format!("large packets from manager {name} do not reach");
         for node in &group.nodes {
             wait_output(node, &["doctor", "--quiet"], &finding);
         }
         wait_tolerance(&group, "no further manager may fail");
+
+        // A restarted manager finds the fault again, without having led.
+        group.kill_and_restart(leader).await;
+        wait_output(&group.nodes[leader], &["doctor", "--quiet"], &finding);
 
         group.network().heal();
         wait_tolerance(&group, "1 may fail");

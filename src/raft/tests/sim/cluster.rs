@@ -13,7 +13,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::disk::{Crash, Data, Disk, DiskState, POWER_LOSS, RETENTION, State};
-use crate::api::admin::{Epoch, Hello};
+use crate::api::admin::{Epoch, Hello, RaftHealth};
 use crate::api::raftpb;
 use crate::api::types::RaftMember;
 use crate::raft::apply::{Applier, ApplyStep};
@@ -182,6 +182,8 @@ pub(crate) struct Host {
     pub disk: Disk,
     /// Hosts can communicate only within their partition.
     pub partition: u8,
+    /// A host of the same partition with which this one cannot communicate.
+    pub cut_off_from: Option<usize>,
     /// Whether the host answers heartbeats, but stores no entries or snapshots.
     pub is_lagging: bool,
     /// Whether the host's link loses large messages in both directions, as with a wrong MTU. Those
@@ -355,7 +357,11 @@ impl Cluster {
 
     /// Returns the hosts that `host` can reach, including itself.
     fn reachable(&self, host: usize) -> impl Iterator<Item = usize> {
-        (0..HOSTS).filter(move |peer| self.hosts[*peer].partition == self.hosts[host].partition)
+        (0..HOSTS).filter(move |&peer| {
+            self.hosts[peer].partition == self.hosts[host].partition
+                && self.hosts[peer].cut_off_from != Some(host)
+                && self.hosts[host].cut_off_from != Some(peer)
+        })
     }
 
     /// Returns a leader that `host` can reach, in `epoch` if one is given.
@@ -835,6 +841,9 @@ impl Cluster {
         if !has_leader {
             self.probe_peers(host, &hello);
         }
+        if status.is_leader {
+            self.report_health_to(host);
+        }
         self.update_fence(host, has_leader, 1);
         if self.caught_up.contains(&hello.raft_id) {
             self.hosts[host].rejoin_via = None;
@@ -951,6 +960,12 @@ impl Cluster {
         at_listed_addr.or_else(|| host_at(&sender.directory.announced_addr(raft_id)?))
     }
 
+    /// Returns the host at a peer's address, if that peer runs there.
+    fn route_to_running(&self, from: usize, raft_id: u64) -> Option<usize> {
+        self.route(from, raft_id)
+            .filter(|peer| self.handle(*peer).map(Handle::raft_id) == Some(raft_id))
+    }
+
     /// Opens and closes a member's connections to the voters, as its transport would. Those of a
     /// follower make no difference.
     fn update_connections(&self, host: usize) {
@@ -964,8 +979,7 @@ impl Cluster {
         }
         let mut peers = member.outbox.peers.lock();
         for raft_id in member.handle.configuration().voters() {
-            let is_voter = |peer: &usize| self.handle(*peer).map(Handle::raft_id) == Some(raft_id);
-            let Some(peer) = self.route(host, raft_id).filter(is_voter) else {
+            let Some(peer) = self.route_to_running(host, raft_id) else {
                 peers.remove(&raft_id);
                 continue;
             };
@@ -982,14 +996,36 @@ impl Cluster {
         }
     }
 
+    /// Tells a leader which voters each of its peers cannot reach, as their acknowledgements would.
+    fn report_health_to(&self, leader: usize) {
+        let member = self.member(leader).unwrap();
+        let members = member.handle.configuration();
+        for (raft_id, capabilities) in member.outbox.peers.lock().iter_mut() {
+            let Some(peer) = self.route_to_running(leader, *raft_id) else {
+                continue;
+            };
+            let unreachable = members
+                .voters()
+                .filter(|id| id != raft_id && self.route_to_running(peer, *id).is_none());
+            Arc::make_mut(capabilities).health = Some(RaftHealth {
+                unreachable_voters: unreachable.collect(),
+                ..RaftHealth::default()
+            });
+        }
+    }
+
     fn carries_large_messages(&self, from: usize, to: usize) -> bool {
         !self.hosts[from].loses_large_messages && !self.hosts[to].loses_large_messages
     }
 
     fn probe_link(&self, from: usize, raft_id: u64) {
-        let to = self.route(from, raft_id);
-        if to.is_some_and(|to| self.carries_large_messages(from, to)) {
+        let Some(to) = self.route_to_running(from, raft_id) else {
+            return;
+        };
+        if self.carries_large_messages(from, to) {
             self.request(from, Request::ProbeArrived { raft_id });
+        } else {
+            self.request(from, Request::ProbeLost { raft_id });
         }
     }
 

@@ -102,9 +102,52 @@ fn leader_of_two_does_not_resign() -> Result {
 }
 
 #[test]
+fn leader_stays_if_one_follower_is_dead_and_the_other_has_a_bad_link() -> Result {
+    let mut cluster = start(3, None)?;
+    let term = status(&cluster, 0).term;
+    cluster.crash(1, Crash::PowerLoss);
+    cluster.hosts[2].loses_large_messages = true;
+    assert!(!commits_within(&mut cluster, 60)?);
+
+    let leader = status(&cluster, 0);
+    assert!(leader.is_leader && leader.term == term && !leader.health.lossy_link);
+    let follower = status(&cluster, 2).raft_id;
+    assert!(leader.health.stalled_voters.contains(&follower));
+    Ok(())
+}
+
+#[test]
+fn leader_resigns_if_another_voter_reaches_the_silent_one() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.hosts[0].cut_off_from = Some(2);
+    cluster.hosts[0].loses_large_messages = true;
+    cluster.check_liveness()
+}
+
+#[test]
+fn manager_that_starts_on_a_bad_link_reports_it_without_having_led() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.hosts[2].loses_large_messages = true;
+    cluster.start(1)?;
+    cluster.start(2)?;
+    cluster.run(14 * SECOND)?;
+    assert!(!status(&cluster, 2).health.lossy_link);
+
+    cluster.run(3 * SECOND)?;
+    let reports = [0, 1, 2].map(|host| status(&cluster, host).health.lossy_link);
+    assert_eq!(reports, [false, false, true]);
+
+    cluster.hosts[2].loses_large_messages = false;
+    cluster.run(6 * SECOND)?;
+    assert!(!status(&cluster, 2).health.lossy_link);
+    Ok(())
+}
+
+#[test]
 fn only_possible_leader_returns_and_resigns_less_often() -> Result {
     let mut cluster = start(3, None)?;
-    cluster.crash(2, Crash::PowerLoss);
+    cluster.mark_diverged(1);
+    cluster.mark_diverged(2);
     cluster.hosts[0].loses_large_messages = true;
     cluster.write(0).unwrap();
 
@@ -132,12 +175,12 @@ fn only_possible_leader_returns_and_resigns_less_often() -> Result {
 #[test]
 fn former_leader_is_not_blamed_for_the_link_of_a_follower() -> Result {
     let mut cluster = start(3, None)?;
-    cluster.hosts[1].partition = 1;
+    cluster.hosts[1].loses_large_messages = true;
     cluster.hosts[2].loses_large_messages = true;
     assert!(!commits_within(&mut cluster, 18)?);
     assert!(!status(&cluster, 0).is_leader);
 
-    cluster.hosts[1].partition = 0;
+    cluster.hosts[1].loses_large_messages = false;
     cluster.run(6 * SECOND)?;
     assert!(!status(&cluster, 0).health.lossy_link);
     Ok(())
