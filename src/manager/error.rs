@@ -83,6 +83,13 @@ impl ManagerError {
             if matches!(**error, ManagerError::Start(StartError::Restored)))
     }
 
+    /// Returns whether the start failed because the original of this state directory is running.
+    /// Such a start must not be retried unattended: it would succeed when the original next reboots,
+    /// and the node's tasks would then run on the copy's outdated volumes.
+    pub fn is_copy(&self) -> bool {
+        matches!(self, ManagerError::Start(StartError::Duplicate(_)))
+    }
+
     /// Returns whether the raft data itself is unusable, so that it has to be replaced.
     pub(super) fn is_corruption(&self) -> bool {
         self.storage_failure() == Some(FailureKind::Corruption)

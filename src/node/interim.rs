@@ -40,6 +40,8 @@ pub(super) struct StartFailure {
     pub is_disk_full: bool,
     /// Whether the state directory was restored, and has yet to be recovered.
     pub awaits_recovery: bool,
+    /// Whether this host is a copy of a running manager.
+    is_copy: bool,
     has_raft_data: bool,
 }
 
@@ -51,6 +53,7 @@ impl StartFailure {
             message: error.to_string(),
             is_disk_full: is_disk_full || dir.free_bytes().is_ok_and(|free| free < OPEN_BYTES_MIN),
             awaits_recovery: matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.awaits_recovery()),
+            is_copy: matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_copy()),
             has_raft_data: dir.has_raft_data(),
         }
     }
@@ -66,6 +69,9 @@ impl StartFailure {
     ) -> Option<T> {
         if self.awaits_recovery {
             // A retry cannot help, and would reject the command while it runs.
+            delay = Duration::MAX;
+        } else if self.is_copy {
+            // A retry would take over the node as soon as the original reboots.
             delay = Duration::MAX;
         } else if self.is_disk_full {
             tracing::warn!(retry_in = ?delay, "waiting for disk space");

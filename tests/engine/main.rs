@@ -10,6 +10,7 @@ mod access;
 mod archives;
 mod attachments;
 mod bench;
+mod clones;
 mod cluster_volumes;
 mod compare;
 mod confinement;

@@ -58,6 +58,9 @@ fn main() -> ExitCode {
             eprintln!("{TOKEN_HINT}");
             return ExitCode::from(EXIT_USAGE);
         }
+        if matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_copy()) {
+            return ExitCode::from(EXIT_USAGE);
+        }
         ExitCode::FAILURE
     })
 }

@@ -226,8 +226,9 @@ pub enum StartError {
     NodeRemoved(String),
     /// Another process uses the same raft ID, so both could vote in one term.
     #[error(
-        "this manager already runs at {0}, and this state directory is a copy; to add a manager, \
-         start with an empty state directory and a join token"
+        "this manager already runs at {0}, and this state directory is a copy; to move the \
+         manager, stop it there and restart swarmd here; to add a manager, start with an empty \
+         state directory and a join token"
     )]
     Duplicate(String),
 }

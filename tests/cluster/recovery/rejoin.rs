@@ -51,6 +51,11 @@ async fn copy_of_a_running_manager_is_refused() {
     // refuses the copy instead. Both errors contain this text.
     let expected = format!("runs at {}", nodes[2].remote());
     assert!(text.contains(&expected), "{text}");
+    wait_for("the copy tells systemd not to restart it", TIMEOUT, || {
+        let output = copy.command().output().expect("swarmd runs");
+        let is_final = output.status.code() == Some(2);
+        is_final.then_some(()).ok_or(format!("{output:?}"))
+    });
     wait_converged(&nodes);
     assert_eq!(raft_ids(&nodes[0]), before);
     create_config(&nodes[2], "still-here").await;
