@@ -93,6 +93,19 @@ impl Restored {
 }
 
 #[tokio::test]
+async fn old_id_is_kept_if_a_salvage_has_lost_the_record_of_the_manager() {
+    let restored = Restored::new().await;
+    let ca = &restored.ca;
+    let mut manager = Node::clone(&ca.node(&restored.manager_id));
+    manager.spec.as_mut().unwrap().annotations = None;
+    assert_eq!(pair::engine_id(&manager), None);
+    ca.store.update(|tx| tx.update(manager)).await.unwrap();
+
+    let token = restored.token(true).await.unwrap();
+    assert_eq!(ca.join(&token).await.0, restored.engine_id);
+}
+
+#[tokio::test]
 async fn only_the_latest_token_of_the_restored_manager_gives_the_old_id() {
     let restored = Restored::new().await;
     let ca = &restored.ca;

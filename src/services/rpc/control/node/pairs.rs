@@ -15,7 +15,7 @@ use crate::services::model::restore::host;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::fetch;
 use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
-use crate::storage::{ReadTx, Tx};
+use crate::storage::{By, ReadTx, Tx};
 
 /// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
 pub(super) fn create(
@@ -102,7 +102,8 @@ pub(super) fn replace_engine(
     caller: &Caller,
     request: &ReplaceEngineRequest,
 ) -> ControlResult<String> {
-    let swarmd = fetch::<Node>(tx, &caller.node_id)?;
+    let mut swarmd = fetch::<Node>(tx, &caller.node_id)?;
+    restore_link(tx, &mut swarmd)?;
     let refusal = || {
         ControlError::precondition(format!(
             "cannot replace the Engine of node {}: it is no pair that has just restored a backup",
@@ -130,6 +131,25 @@ pub(super) fn replace_engine(
     engine.status.get_or_insert_default().addr = request.advertised_ip.clone();
     tx.update(engine)?;
     Ok(token.as_str().to_owned())
+}
+
+/// Links an unpaired `swarmd` to the Engine that still names it. If a salvage has lost the record of
+/// `swarmd`, the manager has created it again without that link.
+fn restore_link(tx: &mut Tx, swarmd: &mut Node) -> ControlResult<()> {
+    if pair::engine_id(swarmd).is_some() {
+        return Ok(());
+    }
+
+    let nodes = tx.find::<Node>(By::All)?;
+    let partner = nodes
+        .iter()
+        .find(|node| pair::swarmd_id(node) == Some(&swarmd.id));
+    if let Some(engine) = partner {
+        // The Engine's half of the link is already stored.
+        pair::link(swarmd, &mut Node::clone(engine));
+        tx.update(swarmd.clone())?;
+    }
+    Ok(())
 }
 
 /// Marks the former node of an Engine as down. That node will never report again, so waiting for
