@@ -172,6 +172,10 @@ pub fn read_offline<R>(
     let dir = StateDir::open_to_read(unsealed.as_ref().map_or(path, TempDir::path))?;
     let ring = NodeKey::read(&dir, &keys)?.ring()?;
     let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
+    if let Some(warning) = inspection.describe_lag() {
+        eprintln!("warning: {warning}");
+    }
+
     let store = inspection.store()?;
     store.view(read)
 }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
 
 use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
@@ -82,11 +82,26 @@ impl Directory {
         if inspection.is_err() && is_backup(path) {
             check_backup(path)?;
         }
+        let inspection = match &unsealed {
+            Some(_) => inspection.context("cannot read the decrypted copy of the backup")?,
+            None => inspection?,
+        };
         Ok(Directory {
-            inspection: inspection?,
+            inspection,
             docker: None,
             unsealed,
         })
+    }
+
+    /// Prints the warnings for a command that shows the objects, which may not be the latest.
+    pub fn warn_if_outdated(&self) {
+        self.warn_if_unreliable();
+        // The conversion of Docker's directory has applied all committed entries.
+        if self.docker.is_none()
+            && let Some(warning) = self.describe_lag()
+        {
+            eprintln!("warning: {warning}");
+        }
     }
 
     /// Prints a warning if the directory differs from its group's state, or holds only the start of

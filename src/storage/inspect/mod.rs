@@ -24,6 +24,7 @@ use tempfile::TempDir;
 use super::crypto::seal::DekRing;
 use super::db::{Db, View};
 use super::dir::ballast;
+use super::dir::remedy::shell_word;
 use super::dir::state_dir::{StateDir, StateDirError, require_free};
 use super::log::{Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
@@ -86,6 +87,22 @@ impl Inspection {
         } else if let Err(error) = self.store() {
             self.stores.status = Err(OpenError::Other(error.to_string()));
         }
+    }
+
+    /// Returns a warning if the raft log has entries that the database lacks, as after a power loss
+    /// or the deletion of the WAL. Objects are read from the database alone.
+    pub fn describe_lag(&self) -> Option<String> {
+        let applied = self.stores.status.as_ref().ok()?.index;
+        let last = self.stores.log.as_ref().ok()?.last_index();
+        if last <= applied {
+            return None;
+        }
+        let dir = shell_word(&self.dir.path().to_string_lossy());
+        Some(format!(
+            "the database ends at entry {applied} and the raft log at entry {last}, so the latest \
+             changes are missing here; to include them, run `swarm-db backup {dir} DIR`, and name \
+             the new backup instead"
+        ))
     }
 
     /// Fails if a manager would have to wait for disk space before it could start.

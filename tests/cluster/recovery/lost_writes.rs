@@ -15,7 +15,8 @@ use swarm_manager::storage::{RaftStoreOptions, RaftStores};
 use crate::harness::members::{config_count, create_config, status};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, stdout, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
+use crate::recovery::mistakes::swarm_db;
 
 const BLOCK_BYTES: usize = 4096;
 
@@ -41,6 +42,25 @@ async fn deleted_wal_costs_no_write() {
     node.stop();
     node.start_and_wait_ready();
     assert_eq!(config_count(&node).await, 40);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listing_says_that_it_lacks_the_writes_of_a_deleted_wal() {
+    let mut node = Swarmd::start(&[]);
+    create_config(&node, "latest").await;
+    node.stop();
+    let list_configs = |dir: &Path| output_text(&swarm_db("ls", &[dir, Path::new("config")]));
+    assert!(!list_configs(&node.state_dir()).contains("warning"));
+
+    let mut find = Command::new("find");
+    find.arg(node.state_dir());
+    find.args(["-name", "*.log", "-delete"]);
+    stdout(find.output().unwrap()).unwrap();
+    assert_contains(&list_configs(&node.state_dir()), "run `swarm-db backup ");
+
+    let backups = node.dir.path().join("backups");
+    let backup = stdout(swarm_db("backup", &[&node.state_dir(), &backups])).unwrap();
+    assert_contains(&list_configs(Path::new(&backup)), "latest");
 }
 
 /// Appends an entry that spans several blocks.

@@ -88,6 +88,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         Some(file) => Directory::open(&args.second, &unlock::read(file)?, passphrase.as_ref())?,
         None => Directory::open(&args.second, &keys, passphrase.as_ref())?,
     };
+    first.warn_if_outdated();
+    second.warn_if_outdated();
 
     // If the reader of the output goes away, the comparison stops and this value is returned. That
     // usually happens only to long output, which means that there were differences.

@@ -48,6 +48,7 @@ struct ExportSummary {
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     validate_output_path(&args.read.dir, &args.file)?;
     let inspection = args.read.open()?;
+    inspection.warn_if_outdated();
     eprintln!("{PLAINTEXT_WARNING}");
 
     let path = &args.file;

@@ -168,6 +168,7 @@ impl CommonArgs {
         inspection
             .check_database_open()
             .context("cannot read the database")?;
+        inspection.warn_if_outdated();
         Ok(inspection)
     }
 }
