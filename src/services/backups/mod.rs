@@ -77,8 +77,6 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval for noticing that the files of a backup have changed.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
-/// The longest pause after the verification of a large backup.
-const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Interval between attempts to write a mirror that has failed.
 const MIRROR_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The free space that a backup after a deploy must leave. Doctor warns of a disk that has less.
@@ -701,7 +699,6 @@ impl Backups {
         loop {
             sleep_aligned(SCRUB_INTERVAL).await;
 
-            let started = Instant::now();
             let dir = self.parts.state_dir.view();
             let options = self.options().clone();
             let node_id = self.parts.node_id.clone();
@@ -715,15 +712,12 @@ impl Backups {
             })
             .await;
 
-            {
-                let (backups, mirrors): (Vec<_>, Vec<_>) = damaged
-                    .into_iter()
-                    .partition(|path| path.starts_with(directory));
-                let mut state = self.state.lock();
-                state.damaged = backups;
-                state.is_mirror_damaged = !mirrors.is_empty();
-            }
-            sleep(SCRUB_PAUSE_MAX.min(PAUSE_FACTOR * started.elapsed())).await;
+            let (backups, mirrors): (Vec<_>, Vec<_>) = damaged
+                .into_iter()
+                .partition(|path| path.starts_with(directory));
+            let mut state = self.state.lock();
+            state.damaged = backups;
+            state.is_mirror_damaged = !mirrors.is_empty();
         }
     }
 

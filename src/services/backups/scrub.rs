@@ -20,6 +20,8 @@ use crate::storage::failure::FailureKind;
 const VERDICT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time after which a pass begins no further verification.
 const PASS_TIME_MAX: Duration = Duration::from_secs(1);
+/// The time without verifications after a pass, as a multiple of the time that the pass took.
+const IDLE_FACTOR: u32 = 10;
 /// The pause after each read of at most 1 MiB, which leaves the disk to the raft log.
 const READ_PAUSE: Duration = Duration::from_millis(10);
 
@@ -37,6 +39,8 @@ struct Verdict {
 #[derive(Default)]
 pub(super) struct Scrubber {
     verdicts: BTreeMap<PathBuf, Verdict>,
+    /// Until this time, a pass only forgets the backups that are gone.
+    idle_until: Option<Instant>,
 }
 
 impl Scrubber {
@@ -50,6 +54,9 @@ impl Scrubber {
     ) -> Vec<PathBuf> {
         let started = Instant::now();
         self.verdicts.retain(|path, _| backups.contains(path));
+        if self.idle_until.is_some_and(|until| started < until) {
+            return self.damaged();
+        }
 
         for path in backups {
             // A backup command that moves the files away may leave their directories behind.
@@ -78,6 +85,11 @@ impl Scrubber {
             }
         }
 
+        self.idle_until = Some(Instant::now() + IDLE_FACTOR * started.elapsed());
+        self.damaged()
+    }
+
+    fn damaged(&self) -> Vec<PathBuf> {
         let damaged = self
             .verdicts
             .iter()
