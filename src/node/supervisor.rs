@@ -293,7 +293,7 @@ impl Supervisor {
                     self.quarantine_raft_data_if_worker().await?;
                 }
                 StopReason::Removed => {
-                    tracing::warn!("removed from the raft group");
+                    tracing::info!("removed from the raft group");
                     self.after_removal(is_rolled_back).await?;
                 }
             }

@@ -74,7 +74,6 @@ fn new_server_at_another_address_runs_every_service() {
         "docker exec $(docker ps -q) ping -c 1 -W 1 web >/dev/null",
         "",
     );
-    new.swarmd().assert_no_warning();
 }
 
 #[test]

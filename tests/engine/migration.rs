@@ -62,6 +62,9 @@ fn migrate(managers: &mut [Machine], worker: &Machine) {
     let before = containers(managers);
     migrate_managers(managers);
     assert_eq!(containers(managers), before);
+    for manager in managers {
+        manager.swarmd().assert_no_warning();
+    }
 }
 
 #[test]
@@ -93,7 +96,6 @@ fn migrate_and_revert(in_between: &str) {
     let mut managers = [Machine::start(&lan, Setup::Pair)];
     let worker = Machine::start(&lan, Setup::Engine);
     migrate(&mut managers, &worker);
-    managers[0].swarmd().assert_no_warning();
     let [manager] = &managers;
     let containers = || [manager, &worker].map(|machine| machine.sh("docker ps -q"));
     let before = containers();

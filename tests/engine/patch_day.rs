@@ -47,8 +47,9 @@ impl Site {
     /// Activates the manager, and waits until both services are healthy.
     fn activate(&self) {
         let name = &self.manager.host.name;
-        self.manager
-            .sh(&format!("docker node update --availability active {name}"));
+        // After a reboot, the update can race with the node's registration.
+        let activate = format!("docker node update --availability active {name}");
+        self.manager.wait_output(&activate, name);
         self.manager.wait_output(REPLICAS, "1/1 1/1");
     }
 }

@@ -271,15 +271,16 @@ impl Swarmd {
     /// Asserts that the log since the last start has no warning or error.
     #[track_caller]
     pub fn assert_no_warning(&mut self) {
-        // These report an overloaded machine, whatever the test does.
-        let stalls = [
+        // These come from an overloaded machine, or from a test's imitation of systemd.
+        let ignored = [
+            "cannot notify the service manager",
             "slow raft log write",
             "raft thread stalled",
             "manager was stalled",
         ];
         let mut lines = self.read_log().to_vec();
         lines.retain(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-        lines.retain(|line| !stalls.iter().any(|stall| line.contains(stall)));
+        lines.retain(|line| !ignored.iter().any(|text| line.contains(text)));
         assert!(lines.is_empty(), "swarmd warned:\n{}", lines.join("\n"));
     }
 

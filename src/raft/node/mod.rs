@@ -1414,7 +1414,7 @@ impl<L: LogStore> Node<L> {
 
     fn stop_if_due(&mut self, now: Instant) -> Result<Step, Fatal> {
         if self.removed {
-            tracing::warn!("this manager was removed from the raft group");
+            tracing::info!("this manager was removed from the raft group");
             // The last status decides whether the raft data may be erased.
             self.publish_status();
             self.shut_down()?;

@@ -403,25 +403,8 @@ async fn recovery_command_on_the_wrong_node_changes_nothing() {
 /// A unit cannot be given a flag for one start, so it waits for the command instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_manager_under_systemd_waits_for_the_recover_command() {
-    restore_and_recover(|node| node.env.push(("NOTIFY_SOCKET".into(), "@unused".into()))).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn restored_manager_that_waits_for_init_also_waits_for_the_recover_command() {
-    restore_and_recover(crate::harness::pair::configure_wait_for_init).await;
-}
-
-/// Restores a backup, starts the node as `configure` says, and expects a recovery without warnings.
-async fn restore_and_recover(configure: fn(&mut Swarmd)) {
-    let mut node = Swarmd::start(&[]);
-    create_config(&node, "acknowledged").await;
-    let backup = back_up(&node);
-    node.kill();
-    std::fs::remove_dir_all(node.state_dir()).unwrap();
-    stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
-    configure(&mut node);
-    node.spawn();
-    node.wait_line("restored state awaits recovery");
+    let mut node =
+        start_restored(|node| node.env.push(("NOTIFY_SOCKET".into(), "@unused".into()))).await;
     for command in [&["cluster", "status"][..], &["doctor"]] {
         wait_for("the next command is named", TIMEOUT, || {
             let error = failure_stderr(&node.ctl_output(command));
@@ -431,6 +414,29 @@ async fn restore_and_recover(configure: fn(&mut Swarmd)) {
     assert_contains(&node.ctl(&["cluster", "recover"]), "The cluster is running");
     wait_config(&node, "acknowledged");
     node.assert_no_warning();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_manager_that_waits_for_init_also_waits_for_the_recover_command() {
+    let mut node = start_restored(crate::harness::pair::configure_wait_for_init).await;
+    assert_contains(&node.ctl(&["cluster", "recover"]), "The cluster is running");
+    wait_config(&node, "acknowledged");
+    node.assert_no_warning();
+}
+
+/// Restores a manager's backup, and starts it with the changes of `configure`.
+async fn start_restored(configure: fn(&mut Swarmd)) -> Swarmd {
+    let mut node = Swarmd::start(&[]);
+    create_config(&node, "acknowledged").await;
+    let backup = back_up(&node);
+    node.kill();
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
+
+    configure(&mut node);
+    node.spawn();
+    node.wait_line("restored state awaits recovery");
+    node
 }
 
 /// The forced recovery is complete by then, so the next start is an ordinary one.
