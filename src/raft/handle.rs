@@ -159,6 +159,8 @@ pub(super) struct Shared {
     last: AtomicU64,
     /// See [`Handle::set_fenced`].
     pub is_fenced: AtomicBool,
+    /// Whether a call to the leader has been slow since the last poll.
+    pub has_slow_call: AtomicBool,
     pub status: Mutex<Status>,
     pub members: watch::Sender<Arc<Members>>,
     /// Node IDs; see [`Handle::set_force_demotion`].
@@ -183,6 +185,7 @@ impl Shared {
             commit: AtomicU64::new(0),
             last: AtomicU64::new(0),
             is_fenced: AtomicBool::new(config.is_fenced),
+            has_slow_call: AtomicBool::new(false),
             status: Mutex::default(),
             members: watch::Sender::new(Arc::new(members)),
             forced_demotions: Mutex::default(),
@@ -540,6 +543,11 @@ impl Handle {
     /// Reports an event of the transport.
     pub(super) fn report(&self, event: Request) {
         self.shared.inbox.push_request(event);
+    }
+
+    /// Reports that a call to the leader is slow, so that this member tests its links.
+    pub(crate) fn report_slow_call(&self) {
+        self.shared.has_slow_call.store(true, Ordering::Relaxed);
     }
 
     /// Reports that a peer lists this member as removed.

@@ -234,11 +234,11 @@ mod slow {
         let leader = &site.machines[0];
         let term = leader.sh(TERM);
 
-        // The entry takes over 30 s, which is longer than any timeout of raft or of the transport.
+        // The entry takes 20 s, longer than the election timeout and the wait before a resignation.
         for follower in &site.hosts()[1..] {
-            follower.limit_link("100kbit");
+            follower.limit_link("200kbit");
         }
-        let _ = leader.try_sh("head -c 400000 /dev/urandom | docker config create large -");
+        let _ = leader.try_sh("head -c 490000 /dev/urandom | docker config create large -");
         leader.wait_output("docker config ls --format {{.Name}}", "large");
         assert_eq!(leader.sh(TERM), term);
     }

@@ -377,7 +377,11 @@ impl<L: LogStore> Node<L> {
 
     /// Updates the voters' progress, and makes a leader resign if its quorum stores nothing.
     fn poll_replication(&mut self, elapsed: Duration, now: Instant) {
+        if self.shared.has_slow_call.swap(false, Ordering::Relaxed) || self.is_link_doubted() {
+            self.links.retest();
+        }
         self.links.poll(&self.members, &mut *self.outbox, now);
+
         let Some(leader) = self.leader() else { return };
         let election_timeout = self.timer.election_timeout(&self.members, &*self.outbox);
 
@@ -410,11 +414,16 @@ impl<L: LogStore> Node<L> {
         }
 
         // Heartbeats may pass a link that drops large messages, so raft alone would keep this
-        // leader.
+        // leader. A suspect link counts too, because the writes that a follower forwards over it
+        // never enter the log. Probes prove nothing while a large entry fills the link.
+        let is_stuck = |id, limit| {
+            self.replication.is_stuck(id, limit)
+                || (self.links.is_suspect(id) && !self.outbox.is_receiving(id))
+        };
         if let Some(stuck_voters) = self.resignation.begin_if_due(
             raft,
             &self.members,
-            &self.replication,
+            is_stuck,
             &*self.outbox,
             election_timeout,
             now,
@@ -425,6 +434,19 @@ impl<L: LogStore> Node<L> {
                 self.links.suspect(raft_id);
             }
         }
+    }
+
+    /// Returns whether this member leads, and a follower has lost a large message to it.
+    fn is_link_doubted(&self) -> bool {
+        if !self.is_leader() {
+            return false;
+        }
+
+        let own_id = self.raw.raft.id;
+        self.members
+            .voters()
+            .filter(|id| *id != own_id && self.is_reachable(*id))
+            .any(|id| self.health_of(id).doubtful_links.contains(&own_id))
     }
 
     fn connection_to(&self, raft_id: u64) -> Connection {
@@ -543,6 +565,7 @@ impl<L: LogStore> Node<L> {
         RaftHealth {
             stalled_voters,
             unreachable_voters: unreachable_voters.collect(),
+            doubtful_links: self.links.doubtful(),
             stalled: self.disk_space.restriction().error.is_some() || self.watchdog.is_wedged(),
             lossy_link: self.links.is_lossy(&self.members, &*self.outbox),
             diverged: self.divergence.is_set(),

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use raft::{Raft, Storage};
 
-use super::replication::Replication;
 use crate::raft::membership::{Members, QuorumStatus};
 use crate::raft::transport::Outbox;
 
@@ -23,6 +22,9 @@ const DOUBLINGS_MAX: u32 = 2;
 pub(super) struct Resignation {
     /// The election timeouts without progress after which a leader resigns.
     progress_timeouts: f64,
+    /// The last term in which this member has led, and the time at which it began to.
+    term: u64,
+    leading_since: Instant,
     /// The commit index at the last resignation.
     committed: u64,
     /// The number of resignations at that commit index, up to [`DOUBLINGS_MAX`].
@@ -35,6 +37,8 @@ impl Resignation {
     pub(crate) fn new(progress_timeouts: f64, now: Instant) -> Resignation {
         Resignation {
             progress_timeouts,
+            term: 0,
+            leading_since: now,
             committed: 0,
             doublings: 0,
             paused_until: now,
@@ -42,12 +46,12 @@ impl Resignation {
     }
 
     /// Decides whether the leader must resign now. If so, begins the pause and returns the voters
-    /// that have stored nothing.
+    /// for which `is_stuck` holds, which is given the time allowed without progress.
     pub(crate) fn begin_if_due<S: Storage>(
         &mut self,
         raft: &Raft<S>,
         members: &Members,
-        replication: &Replication,
+        is_stuck: impl Fn(u64, Duration) -> bool,
         outbox: &dyn Outbox,
         election_timeout: Duration,
         now: Instant,
@@ -57,7 +61,13 @@ impl Resignation {
             self.doublings = 0;
         }
         let limit = election_timeout.mul_f64(self.progress_timeouts) * 2u32.pow(self.doublings);
-        if is_quorum(members, |id| !replication.is_stuck(id, limit)) {
+
+        // A new leader gets that much time even if its links were suspect before its election.
+        if raft.term != self.term {
+            self.term = raft.term;
+            self.leading_since = now;
+        }
+        if now < self.leading_since + limit || is_quorum(members, |id| !is_stuck(id, limit)) {
             return None;
         }
 
@@ -78,9 +88,7 @@ impl Resignation {
         self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         self.paused_until = now + election_timeout * PAUSE_TIMEOUTS;
 
-        let stuck = members
-            .voters()
-            .filter(|id| replication.is_stuck(*id, limit));
+        let stuck = members.voters().filter(|id| is_stuck(*id, limit));
         Some(stuck.collect())
     }
 

@@ -55,8 +55,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The size of a probe, which fills several packets even with jumbo frames.
-const PROBE_BYTES: usize = 32 * 1024;
+/// The size of a probe, which fills a packet even with jumbo frames. The peer sends it back.
+const PROBE_BYTES: usize = 16 * 1024;
 /// The time after which a probe counts as lost. It ends before the next probe would cancel it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 

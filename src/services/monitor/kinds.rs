@@ -53,8 +53,8 @@ pub(super) enum Kind {
     /// Warning. Managers of one version have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
-    /// Warning. A manager's large messages do not reach the others, as with a wrong MTU. It finds
-    /// that out after its start, or when it cannot commit as the leader.
+    /// Warning. A manager's large messages do not reach the others, as with a wrong MTU. It tests
+    /// that after its start, and when writes are slow or do not commit.
     #[strum(serialize = "manager_unhealthy")]
     LossyLink,
     /// Critical. A component of a manager is stalled.

@@ -45,6 +45,18 @@ async fn try_large_write(node: &Swarmd, name: &str) -> bool {
     node.control().await.create_config(request).await.is_ok()
 }
 
+/// Asserts that a large write through `node` succeeds within 30 s.
+async fn assert_large_writes_resume(node: &Swarmd) {
+    let broken_at = Instant::now();
+    let mut attempt = 0;
+    while !try_large_write(node, &format!("large{attempt}")).await {
+        assert!(broken_at.elapsed() < TIMEOUT, "writes have not resumed");
+        attempt += 1;
+    }
+    println!("writes resumed after {:?}", broken_at.elapsed());
+    assert_within(broken_at.elapsed(), Duration::from_secs(30));
+}
+
 mod slow {
     use super::*;
 
@@ -79,6 +91,23 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-slow"]
+    async fn leader_that_no_forwarded_write_reaches_is_replaced_and_named() {
+        let group = Group::start_with_slow_elections(3).await;
+        let leader = group.wait_leader().await;
+        let others = [(leader + 1) % 3, (leader + 2) % 3];
+        let name = name_of(&group, leader).await;
+
+        for other in others {
+            group.network().set(other, leader, Link::SmallPacketsOnly);
+        }
+        assert_large_writes_resume(&group.nodes[others[0]]).await;
+
+        let finding = format!("large packets are lost between manager {name} and");
+        wait_output(&group.nodes[others[0]], &["doctor", "--quiet"], &finding);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
     async fn leader_whose_link_drops_large_packets_is_replaced_and_named() {
         let mut group = Group::start_with_slow_elections(3).await;
         let leader = group.wait_leader().await;
@@ -89,16 +118,9 @@ mod slow {
         for other in others {
             group.network().set(leader, other, Link::SmallPacketsOnly);
         }
-        let broken_at = Instant::now();
-        let mut attempt = 0;
-        while !try_large_write(&group.nodes[others[0]], &format!("large{attempt}")).await {
-            assert!(broken_at.elapsed() < TIMEOUT, "writes have not resumed");
-            attempt += 1;
-        }
-        println!("writes resumed after {:?}", broken_at.elapsed());
-        assert_within(broken_at.elapsed(), Duration::from_secs(30));
+        assert_large_writes_resume(&group.nodes[others[0]]).await;
 
-        let finding = format!("large packets from manager {name} do not reach");
+        let finding = format!("large packets are lost between manager {name} and");
         for node in &group.nodes {
             wait_output(node, &["doctor", "--quiet"], &finding);
         }

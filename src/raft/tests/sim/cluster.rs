@@ -1009,6 +1009,7 @@ impl Cluster {
                 .filter(|id| id != raft_id && self.route_to_running(peer, *id).is_none());
             Arc::make_mut(capabilities).health = Some(RaftHealth {
                 unreachable_voters: unreachable.collect(),
+                doubtful_links: self.handle(peer).unwrap().status().health.doubtful_links,
                 ..RaftHealth::default()
             });
         }

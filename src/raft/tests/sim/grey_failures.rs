@@ -144,6 +144,25 @@ fn manager_that_starts_on_a_bad_link_reports_it_without_having_led() -> Result {
 }
 
 #[test]
+fn slow_forwarded_call_exposes_the_manager_with_the_bad_link() -> Result {
+    for bad_host in [0, 1] {
+        let mut cluster = start(3, None)?;
+        cluster.run(20 * SECOND)?;
+        cluster.hosts[bad_host].loses_large_messages = true;
+
+        // The write never reaches the leader, so every voter has the whole log.
+        cluster.handle(1).unwrap().report_slow_call();
+        cluster.run(18 * SECOND)?;
+        for host in 0..3 {
+            assert_eq!(status(&cluster, host).health.lossy_link, host == bad_host);
+        }
+        assert_eq!(status(&cluster, 0).is_leader, bad_host != 0);
+        assert!(commits_within(&mut cluster, 2)?);
+    }
+    Ok(())
+}
+
+#[test]
 fn only_possible_leader_returns_and_resigns_less_often() -> Result {
     let mut cluster = start(3, None)?;
     cluster.mark_diverged(1);

@@ -289,7 +289,7 @@ pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) 
 
     if member.reachable && member.lossy_link {
         let message = format!(
-            "large packets from manager {name} do not reach the other managers, so it cannot lead"
+            "large packets are lost between manager {name} and the others, so it cannot lead"
         );
         let fix = [ManagerRemedy::CheckMtu];
         checks.add(Kind::LossyLink, Warning, name, message, fix);
