@@ -434,7 +434,7 @@ impl Backups {
             Err(error) => Err(error),
         };
 
-        // After a failure the backup stays marked as unmirrored, so the next call tries again.
+        // After most failures the backup stays marked as unmirrored, so the next call tries again.
         let error = match result {
             Ok(()) => {
                 let mut state = self.state.lock();
@@ -446,6 +446,11 @@ impl Backups {
             Err(BackupError::Cancelled) => return,
             // Omit the advice to choose another directory.
             Err(BackupError::NoSpace(cause)) => cause.to_string(),
+            // Another attempt would copy the same damaged files, so wait for the next backup.
+            Err(error) if error.is_damage() => {
+                self.state.lock().unmirrored = None;
+                error.to_string()
+            }
             Err(error) => error.to_string(),
         };
         tracing::warn!(error, "cannot copy the backup to Docker's swarm directory");
@@ -690,7 +695,8 @@ impl Backups {
 
     /// Keeps the list of damaged backups current. Returns only if there is no backup directory.
     ///
-    /// The work does not use the store, so a shutdown need not wait for a hanging file system.
+    /// Each pass has a thread of its own and does not use the store, so a shutdown need not wait
+    /// for a hanging file system.
     async fn watch_damage(&self) {
         let Some(directory) = &self.options().directory else {
             return;
@@ -703,14 +709,20 @@ impl Backups {
             let options = self.options().clone();
             let node_id = self.parts.node_id.clone();
             let stop = self.stop.clone();
-            let damaged;
-            (scrubber, damaged) = blocking(move || {
+            let pass = throttle::spawn_low_priority("backup-scrub", move || {
                 let backups = list_own(&dir, &options, &node_id);
                 let passphrase = configured_passphrase(&options);
                 let damaged = scrubber.run_pass(&backups, passphrase.as_ref(), &stop);
                 (scrubber, damaged)
-            })
-            .await;
+            });
+
+            // If the thread fails, its verdicts are lost, and the next pass verifies all backups.
+            scrubber = Scrubber::default();
+            let Ok(pass) = pass else { continue };
+            let Ok((used, damaged)) = pass.await else {
+                continue;
+            };
+            scrubber = used;
 
             let (backups, mirrors): (Vec<_>, Vec<_>) = damaged
                 .into_iter()
@@ -726,7 +738,10 @@ impl Backups {
         let node_id = &self.parts.node_id;
         let keep = self.options().keep;
         let in_use = self.backups_in_use();
-        match backup::prune(directory, node_id, keep, interval, newest, &in_use) {
+        let damaged = self.state().damaged;
+        match backup::prune(
+            directory, node_id, keep, interval, newest, &in_use, &damaged,
+        ) {
             Ok(pruned) => {
                 for path in pruned {
                     tracing::info!(path = %path.display(), "removed old backup");
@@ -1011,19 +1026,25 @@ pub(super) async fn list(directory: PathBuf) -> Result<Vec<ListedBackup>, Backup
 /// Lists a node's finished backups in the default directory, newest first, and then its mirror. A
 /// directory that cannot be listed counts as empty. Blocks.
 fn list_own(dir: &StateDir, options: &BackupOptions, node_id: &str) -> Vec<PathBuf> {
-    let mut backups = Vec::new();
+    let mut paths = Vec::new();
     if let Some(directory) = &options.directory {
-        backups = backup::list(directory).unwrap_or_default();
-        backups.retain(|backup| !backup.name.partial && backup.name.node_id == node_id);
-        backups.reverse();
+        for (name, path) in backup::list_names(directory).unwrap_or_default() {
+            if !name.partial && name.node_id == node_id {
+                paths.push(path);
+            }
+        }
+        paths.reverse();
     }
+
     if let Ok(Some(swarm_dir)) = mirror::swarm_dir(dir) {
-        backups.extend(mirror::find(&swarm_dir).unwrap_or_default());
+        let mirror = mirror::find(&swarm_dir).unwrap_or_default();
+        paths.extend(mirror.map(|mirror| mirror.path));
     }
-    backups.into_iter().map(|backup| backup.path).collect()
+    paths
 }
 
-/// Returns the configured passphrase, if it is readable. A backup reports an unreadable one. Blocks.
+/// Returns the configured passphrase, if it is readable. A backup reports an unreadable one.
+/// Blocks.
 fn configured_passphrase(options: &BackupOptions) -> Option<Passphrase> {
     read_passphrase(options.passphrase_file.as_ref()?).ok()
 }

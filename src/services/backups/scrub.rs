@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::backup::{Backup, BackupError, Passphrase};
 use crate::storage::dir::files;
-use crate::storage::failure::FailureKind;
 
 /// The time after which a backup is verified again, although its files seem unchanged.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -73,8 +72,17 @@ impl Scrubber {
                 continue;
             }
 
+            let is_damaged = match verify_slowly(path, passphrase, stop) {
+                Ok(()) => false,
+                Err(error) if error.is_damage() => {
+                    tracing::warn!(%error, "backup is damaged");
+                    true
+                }
+                // Another failure, such as an earlier passphrase, says nothing about the files.
+                Err(_) => self.damaged().contains(path),
+            };
+
             // Files that have changed meanwhile prove nothing: the backup may have been pruned.
-            let is_damaged = is_damaged(path, passphrase, stop);
             if stat_files(path) == files {
                 let verdict = Verdict {
                     files,
@@ -98,9 +106,12 @@ impl Scrubber {
     }
 }
 
-/// Returns whether a file of the backup is damaged or missing. A backup that cannot be read for
-/// another reason, such as an earlier passphrase, does not count as damaged.
-fn is_damaged(path: &Path, passphrase: Option<&Passphrase>, stop: &CancellationToken) -> bool {
+/// Verifies a backup, and pauses after each read.
+fn verify_slowly(
+    path: &Path,
+    passphrase: Option<&Passphrase>,
+    stop: &CancellationToken,
+) -> Result<(), BackupError> {
     let mut pause = |_| {
         std::thread::sleep(READ_PAUSE);
         if stop.is_cancelled() {
@@ -109,20 +120,7 @@ fn is_damaged(path: &Path, passphrase: Option<&Passphrase>, stop: &CancellationT
             ControlFlow::Continue(())
         }
     };
-    let verified = Backup::open(path, passphrase).and_then(|backup| backup.verify(&mut pause));
-    let Err(error) = verified else {
-        return false;
-    };
-
-    let is_damaged = match &error {
-        BackupError::Corrupt { .. } | BackupError::Incomplete { .. } => true,
-        BackupError::StateDir(error) => error.kind() == FailureKind::Corruption,
-        _ => false,
-    };
-    if is_damaged {
-        tracing::warn!(%error, "backup is damaged");
-    }
-    is_damaged
+    Backup::open(path, passphrase)?.verify(&mut pause)
 }
 
 /// Lists the files below `directory`. Those that cannot be listed are left out.

@@ -82,6 +82,15 @@ impl BackupError {
         }
     }
 
+    /// Returns whether a file of the backup is damaged or missing.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            BackupError::Corrupt { .. } | BackupError::Incomplete { .. } => true,
+            BackupError::StateDir(error) => error.kind() == FailureKind::Corruption,
+            _ => false,
+        }
+    }
+
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             BackupError::NoSpace(_) => true,

@@ -53,8 +53,8 @@ pub(crate) fn swarm_dir(dir: &StateDir) -> Result<Option<PathBuf>, BackupError> 
     Ok(Marker::BackupMirror.read(dir)?.map(PathBuf::from))
 }
 
-/// Makes the backup at `backup` the mirror. The previous mirror stays until this one is complete and
-/// verified, for which an encrypted backup needs its `passphrase`.
+/// Makes the backup at `backup` the mirror. The previous mirror stays until this one is complete
+/// and verified, for which an encrypted backup needs its `passphrase`.
 pub(crate) fn update(
     swarm_dir: &Path,
     backup: &Path,

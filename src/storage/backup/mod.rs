@@ -46,6 +46,7 @@ pub(crate) use files::{RESERVE_BYTES, require_reserve};
 pub use manifest::{BackupHeader, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
+pub(crate) use read::list_names;
 pub use read::{Backup, list};
 pub(crate) use read::{BackupStatus, ListedBackup};
 pub use restore::restore;

@@ -179,6 +179,16 @@ impl ListedBackup {
 
 /// Lists the backups in a directory, oldest first. A missing directory counts as empty.
 pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
+    let mut backups = Vec::new();
+    for (name, path) in list_names(directory)? {
+        let status = read_status(&name, &path);
+        backups.push(ListedBackup { path, name, status });
+    }
+    Ok(backups)
+}
+
+/// Returns the names and paths of the backups that [`list`] returns, without reading their files.
+pub(crate) fn list_names(directory: &Path) -> Result<Vec<(BackupName, PathBuf)>, BackupError> {
     let entries = if_exists(fs::read_dir(directory)).map_err(BackupError::io("list", directory))?;
     let mut backups = Vec::new();
     for entry in entries.into_iter().flatten() {
@@ -197,12 +207,7 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
     }
 
     backups.sort_by(|(a, _), (b, _)| (a.started_at, &a.node_id).cmp(&(b.started_at, &b.node_id)));
-    let backups = backups.into_iter().map(|(name, path)| ListedBackup {
-        status: read_status(&name, &path),
-        name,
-        path,
-    });
-    Ok(backups.collect())
+    Ok(backups)
 }
 
 fn read_status(name: &BackupName, path: &Path) -> BackupStatus {

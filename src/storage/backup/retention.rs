@@ -67,8 +67,10 @@ pub(crate) fn remove_partials(
 /// seven nodes join, each followed by a backup, would displace the backups of the past week.
 ///
 /// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
-/// look older. A damaged backup expires like any other. The backups `in_use` are left for a later
-/// call.
+/// look older. The backups `in_use` are left for a later call.
+///
+/// A backup that is known to be `damaged`, or whose manifest is unreadable, expires like any other,
+/// but does not displace an intact one.
 pub fn prune(
     directory: &Path,
     node_id: &str,
@@ -76,31 +78,53 @@ pub fn prune(
     interval: Duration,
     newest: &Path,
     in_use: &[PathBuf],
+    damaged: &[PathBuf],
 ) -> Result<Vec<PathBuf>, BackupError> {
     let mark = newest.join(SCHEDULED_FILE);
     files::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
         .map_err(BackupError::io("create", &mark))?;
 
-    let mut others = list_scheduled(directory, node_id)?;
+    let mut backups = list_scheduled(directory, node_id)?;
+    let is_intact =
+        |backup: &&ListedBackup| backup.is_complete() && !damaged.contains(&backup.path);
+    let intact = backups.iter().filter(is_intact).collect();
+
+    let mut kept = select_kept(backups.iter().collect(), keep, interval, newest);
+    kept.extend(select_kept(intact, keep, interval, newest));
+
+    backups.retain(|backup| !kept.contains(&backup.path) && !in_use.contains(&backup.path));
+    remove_finished(directory, backups)
+}
+
+/// Returns the paths of those `backups`, given oldest first, that the rules of [`prune`] keep.
+fn select_kept(
+    mut backups: Vec<&ListedBackup>,
+    keep: usize,
+    interval: Duration,
+    newest: &Path,
+) -> BTreeSet<PathBuf> {
     let interval_of = |backup: &ListedBackup| {
         backup.name.started_at.as_second().unsigned_abs() / interval.as_secs().max(1)
     };
-    let current = others.last().map_or(0, interval_of);
+    let current = backups.last().map_or(0, |backup| interval_of(backup));
 
-    // Spare the newest `keep` backups, of which `newest` is one.
-    others.retain(|backup| backup.path != newest);
-    others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
+    // Keep the newest `keep` backups, of which `newest` is one.
+    let mut kept = BTreeSet::from([newest.to_owned()]);
+    backups.retain(|backup| backup.path != newest);
+    for backup in backups.iter().rev().take(keep.saturating_sub(1)) {
+        kept.insert(backup.path.clone());
+    }
 
-    // Spare the first backup of each recent interval.
+    // Keep the first backup of each recent interval.
     let mut intervals = BTreeSet::new();
-    others.retain(|backup| {
+    for backup in backups {
         let is_first = intervals.insert(interval_of(backup));
         let is_recent = current.saturating_sub(interval_of(backup)) < keep as u64;
-        !(is_first && is_recent)
-    });
-
-    others.retain(|backup| !in_use.contains(&backup.path));
-    remove_finished(directory, others)
+        if is_first && is_recent {
+            kept.insert(backup.path.clone());
+        }
+    }
+    kept
 }
 
 /// Frees `bytes` by removing the node's oldest scheduled backups, and returns their paths. The

@@ -137,6 +137,22 @@ async fn corrupt_database_is_not_backed_up() {
     assert!(list(directory.path()).unwrap().is_empty());
 }
 
+#[test]
+fn backup_on_the_disk_of_the_database_also_needs_room_for_its_checkpoint() {
+    let store = TestStore::new();
+    let temp = tempfile::tempdir().unwrap();
+    let dir = StateDir::open(temp.path()).unwrap();
+
+    // A sparse WAL as large as the free space: the backup alone would only just fail to fit.
+    let free = dir.free_bytes().unwrap().min(1 << 43);
+    let wal = fs::File::create(store.path().join("sparse.log")).unwrap();
+    wal.set_len(free).unwrap();
+
+    let missing = missing_space(&store.db(), &dir, temp.path()).unwrap();
+    let expected = (2 * free).saturating_sub(dir.free_bytes().unwrap());
+    assert!(missing >= expected / 2, "{missing} of {expected} bytes");
+}
+
 /// Lists all files below a directory.
 fn files_below(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
@@ -204,7 +220,7 @@ async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
         &mut ignore_progress(),
     )
     .unwrap();
-    prune(&directory, NODE, 1, DAY, &backup.path, &[]).unwrap();
+    prune(&directory, NODE, 1, DAY, &backup.path, &[], &[]).unwrap();
 
     assert!(backup.manifest.files.iter().all(FileEntry::is_needed));
     for file in files_below(&directory) {
@@ -565,7 +581,7 @@ async fn prune_keeps_the_backups_of_an_operator() {
     let temp = tempfile::tempdir().unwrap();
     let all = backups_at(temp.path(), &["01T03", "02T03", "03T03"]).await;
     fs::remove_file(all[0].join(super::retention::SCHEDULED_FILE)).unwrap();
-    let pruned = prune(temp.path(), NODE, 1, DAY, &all[2], &[]).unwrap();
+    let pruned = prune(temp.path(), NODE, 1, DAY, &all[2], &[], &[]).unwrap();
     assert_eq!(pruned, all[1..2]);
 }
 
@@ -574,7 +590,7 @@ async fn burst_of_backups_does_not_displace_those_of_earlier_days() {
     let temp = tempfile::tempdir().unwrap();
     let times = ["01T03", "02T03", "03T03", "03T09", "03T10", "03T11"];
     let all = backups_at(temp.path(), &times).await;
-    let pruned = prune(temp.path(), NODE, 2, DAY, &all[5], &[]).unwrap();
+    let pruned = prune(temp.path(), NODE, 2, DAY, &all[5], &[], &[]).unwrap();
     assert_eq!(pruned, [all[0].clone(), all[3].clone()]);
 }
 
@@ -590,18 +606,29 @@ async fn prune_removes_oldest_backups_of_the_node() {
     fs::write(other.join(super::retention::SCHEDULED_FILE), "").unwrap();
     // A backup without a readable manifest must not stay for ever.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
-    let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3], &[]).unwrap();
+    let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3], &[], &[]).unwrap();
     assert_eq!(pruned, completed[..2]);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
     assert_eq!(exists, [false, false, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
-        prune(temp.path(), NODE, 2, DAY, &completed[3], &[]).unwrap(),
+        prune(temp.path(), NODE, 2, DAY, &completed[3], &[], &[]).unwrap(),
         Vec::<PathBuf>::new()
     );
     // The backup passed as the newest is kept even if its name is older, as after a clock change.
-    prune(temp.path(), NODE, 0, DAY, &completed[2], &[]).unwrap();
+    prune(temp.path(), NODE, 0, DAY, &completed[2], &[], &[]).unwrap();
     assert!(completed[2].exists() && !completed[3].exists());
+}
+
+#[tokio::test]
+async fn damaged_backups_do_not_displace_intact_ones() {
+    let temp = tempfile::tempdir().unwrap();
+    let times = ["01T03", "02T03", "03T03", "04T03", "05T03", "06T03"];
+    let all = backups_at(temp.path(), &times).await;
+    fs::write(all[3].join(BACKUP_FILE), "nonsense").unwrap();
+
+    let pruned = prune(temp.path(), NODE, 3, DAY, &all[5], &[], &all[4..5]).unwrap();
+    assert_eq!(pruned, all[..1]);
 }
 
 #[tokio::test]
