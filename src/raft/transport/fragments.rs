@@ -1,18 +1,19 @@
 //! The division of a large raft message into fragments.
 //!
-//! A stream delivers its messages in order, so an entry that needs half a minute on a thin link also
-//! holds up every heartbeat behind it. Each fragment is acknowledged like a message. Both ends can
-//! thus tell a slow link from a dead one, and neither gives up the other.
+//! A stream delivers its messages in order, so an entry that needs half a minute on a thin link
+//! also holds up every heartbeat behind it. Each fragment is acknowledged like a message. Both ends
+//! can thus tell a slow link from a dead one, and neither gives up the other.
 
 use prost::Message as _;
 use tonic::Status;
 
-use super::server::MESSAGE_BYTES_MAX;
 use crate::api::admin::PeerMessage;
 use crate::api::raftpb;
 
-/// The size of a fragment, which crosses a link of 64 kbit/s in half of the longest send timeout.
-const FRAGMENT_BYTES: usize = 32 * 1024;
+/// The maximum size of a raft message or snapshot chunk, as in SwarmKit.
+pub(super) const MESSAGE_BYTES_MAX: usize = 4_194_304;
+/// The size of a fragment, which crosses a link of 64 kbit/s in half of the shortest send timeout.
+const FRAGMENT_BYTES: usize = 8 * 1024;
 
 /// Returns the items of a stream that carry `message`. A small message stays whole.
 pub(super) fn split(message: raftpb::Message) -> Vec<PeerMessage> {
@@ -94,8 +95,8 @@ mod tests {
     fn messages_of_any_size_arrive_once_and_unchanged() {
         let mut assembler = Assembler::default();
 
-        // The encoding adds 8 bytes, so the second message fills its last fragment exactly.
-        for (bytes, count) in [(100_000, 4), (2 * FRAGMENT_BYTES - 8, 2), (10, 1)] {
+        // The encoding adds 6 bytes, so the second message fills its last fragment exactly.
+        for (bytes, count) in [(100_000, 13), (2 * FRAGMENT_BYTES - 6, 2), (10, 1)] {
             let mut items = split(append(bytes));
             assert_eq!(items.len(), count);
 

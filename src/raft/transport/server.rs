@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{MembershipService, Nodes, unknown_status};
-use super::fragments::Assembler;
+use super::fragments::{Assembler, MESSAGE_BYTES_MAX};
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{ChunkError, validate_next_chunk};
@@ -45,8 +45,6 @@ use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
 pub(crate) use super::admission::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
-/// The maximum size of a raft message or snapshot chunk, as in SwarmKit.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 4_194_304;
 /// The most concurrent dial-backs, which check that a candidate is reachable. At this limit, vote
 /// requests that need a dial-back are dropped.
 const DIAL_BACKS_MAX: usize = 8;

@@ -221,7 +221,7 @@ mod tests {
     use crate::api::roles::Role;
     use crate::api::types::{Annotations, Config, ConfigSpec};
     use crate::identity::testutil::TestCluster;
-    use crate::raft::transport::server::MESSAGE_BYTES_MAX;
+    use crate::raft::transport::fragments::MESSAGE_BYTES_MAX;
     use crate::raft::transport::testutil::FakePeer;
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::testutil::TestStore;

@@ -12,8 +12,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::fragments::MESSAGE_BYTES_MAX;
 use super::handshake::PeerDirectory;
-use super::server::MESSAGE_BYTES_MAX;
 use crate::api::raftpb;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{
