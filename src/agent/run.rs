@@ -86,7 +86,8 @@ impl SessionLoop {
                     tracing::info!("node description changed; reopening session");
                 }
                 Ok(SessionEnd::Failed(reason)) => {
-                    // Every change of the leader ends a session, and the next attempts may fail too.
+                    // Every change of the leader ends a session, and the next attempts may fail
+                    // too.
                     self.backoff = grow_backoff(self.backoff);
                     if self.backoff < BACKOFF_MAX {
                         tracing::info!(reason, "agent session ended; reconnecting");

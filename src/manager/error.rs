@@ -84,8 +84,8 @@ impl ManagerError {
     }
 
     /// Returns whether the start failed because the original of this state directory is running.
-    /// Such a start must not be retried unattended: it would succeed when the original next reboots,
-    /// and the node's tasks would then run on the copy's outdated volumes.
+    /// Such a start must not be retried unattended: it would succeed when the original next
+    /// reboots, and the node's tasks would then run on the copy's outdated volumes.
     pub fn is_copy(&self) -> bool {
         matches!(self, ManagerError::Start(StartError::Duplicate(_)))
     }

@@ -112,7 +112,8 @@ async fn make_plan(
             .map_err(failed)?;
     }
 
-    // The report names a missing image under its service, so its failed lookup would only repeat that.
+    // The report names a missing image under its service, so its failed lookup would only repeat
+    // that.
     let missing_images = runner.new_images(&log.missing_images)?;
     log.failed_lookups.retain(|lookup| {
         !ImageRef::parse(&lookup.subject).is_ok_and(|image| missing_images.contains(&image))

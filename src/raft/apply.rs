@@ -52,8 +52,8 @@ pub(crate) trait StateMachine: Send + 'static {
     fn end_term(&mut self, error: ProposeError);
     /// Makes all applied entries durable.
     fn sync(&mut self) -> Result<(), DiskError>;
-    /// Prepares for a compaction, after which the log cannot replay the applied entries. The work may
-    /// go on in the background, and ends with a call of [`FlushReport::send`].
+    /// Prepares for a compaction, after which the log cannot replay the applied entries. The work
+    /// may go on in the background, and ends with a call of [`FlushReport::send`].
     fn flush(&mut self, report: FlushReport) -> Result<(), DiskError> {
         self.sync()?;
         report.send(report.applied);

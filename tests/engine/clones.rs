@@ -7,7 +7,8 @@ use crate::harness::{TIMEOUT, assert_contains, engine_available, pair, wait_for}
 const CONTAINERS: &str = "docker -H $ENGINE ps -q";
 const DOCTOR: &str = "swarmctl doctor || true";
 
-/// Copies the swarm state of a machine that is powered off to a new machine, whose Engine is stopped.
+/// Copies the swarm state of a machine that is powered off to a new machine, whose Engine is
+/// stopped.
 fn clone_of(original: &mut Machine, lan: &Lan) -> Machine {
     let mut clone = Machine::prepare(lan, Setup::Pair);
     clone.engine.stop();

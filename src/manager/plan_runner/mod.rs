@@ -223,8 +223,8 @@ impl PlanRunner {
         self.control.clone()
     }
 
-    /// Returns those of the `images` that no service had before the action. An image that is already
-    /// in use may be gone from its registry, but nodes have pulled it.
+    /// Returns those of the `images` that no service had before the action. An image that is
+    /// already in use may be gone from its registry, but nodes have pulled it.
     pub(crate) fn new_images(&self, images: &[ImageRef]) -> Result<Vec<ImageRef>, PlanError> {
         let services = self.baseline.view.find::<Service>(By::All)?;
         let mut images = images.to_vec();

@@ -414,8 +414,8 @@ impl Comparison<'_> {
     }
 }
 
-/// Returns true if a service has this image: its digest if `image` has one, and otherwise its tag. For
-/// example, `shop:41` matches the `shop:41@sha256:…` that an earlier deploy has stored.
+/// Returns true if a service has this image: its digest if `image` has one, and otherwise its tag.
+/// For example, `shop:41` matches the `shop:41@sha256:…` that an earlier deploy has stored.
 pub(super) fn has_image(service: &Service, image: &ImageRef) -> bool {
     let Ok(other) = ImageRef::parse(&service.spec().task().container().image) else {
         return false;

@@ -647,8 +647,8 @@ impl Daemon {
     ) -> anyhow::Result<Phase> {
         let failure = StartFailure::new(&error, &self.state_dir);
 
-        // A systemd unit cannot be given `--force-new-cluster` for one start, so with restored state
-        // it waits for `swarmctl cluster recover` instead.
+        // A systemd unit cannot be given `--force-new-cluster` for one start, so with restored
+        // state it waits for `swarmctl cluster recover` instead.
         let awaits_recovery = failure.awaits_recovery
             && (self.wait_for_init || is_systemd_unit(self.state_dir.path()));
         let can_wait = self.wait_for_init || failure.is_disk_full || awaits_recovery;

@@ -374,8 +374,8 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
     Ok(())
 }
 
-/// Returns a mount of the directory `/NAME` at the same path. Its `kind` is `bind`, `bound-volume` for
-/// a volume with `o: bind`, or `nfs`.
+/// Returns a mount of the directory `/NAME` at the same path. Its `kind` is `bind`, `bound-volume`
+/// for a volume with `o: bind`, or `nfs`.
 fn directory_mount(kind: &str, name: &str) -> Mount {
     let path = format!("/{name}");
     let mut mount = Mount {

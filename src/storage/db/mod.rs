@@ -9,10 +9,10 @@
 //! the raft log is compacted only up to the index that [`Db::flush_for_log_compaction`] returns, so
 //! that log has every write that the table files lack.
 //!
-//! RocksDB can lose writes and keep later ones, for example if the older of two WAL files is missing
-//! after a crash during a flush. So each batch puts a key with its own number and deletes the
-//! previous batch's key. If a batch is lost and a later one is kept, two such keys remain. A gap in
-//! the WAL is repaired by dropping the WAL, and a gap in the table files is corruption.
+//! RocksDB can lose writes and keep later ones, for example if the older of two WAL files is
+//! missing after a crash during a flush. So each batch puts a key with its own number and deletes
+//! the previous batch's key. If a batch is lost and a later one is kept, two such keys remain. A
+//! gap in the WAL is repaired by dropping the WAL, and a gap in the table files is corruption.
 //!
 //! Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB compression is
 //! enabled only for indexes.

@@ -133,8 +133,8 @@ pub(super) fn replace_engine(
     Ok(token.as_str().to_owned())
 }
 
-/// Links an unpaired `swarmd` to the Engine that still names it. If a salvage has lost the record of
-/// `swarmd`, the manager has created it again without that link.
+/// Links an unpaired `swarmd` to the Engine that still names it. If a salvage has lost the record
+/// of `swarmd`, the manager has created it again without that link.
 fn restore_link(tx: &mut Tx, swarmd: &mut Node) -> ControlResult<()> {
     if pair::engine_id(swarmd).is_some() {
         return Ok(());

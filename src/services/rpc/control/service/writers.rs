@@ -17,8 +17,8 @@ use crate::services::model::volumes::spec::{
 };
 use crate::storage::{By, ReadTx, StoreError};
 
-/// Maximum number of services among which a twin is sought. No index helps with that, so in a larger
-/// cluster the search would slow down every creation.
+/// Maximum number of services among which a twin is sought. No index helps with that, so in a
+/// larger cluster the search would slow down every creation.
 const SERVICES_MAX: usize = 1000;
 
 /// The data that a mount writes to.
@@ -119,7 +119,8 @@ fn common_data(service: &Service) -> BTreeSet<Data<'_>> {
         .collect()
 }
 
-/// Returns the number of nodes that a service may use, if they are too few to keep its replicas apart.
+/// Returns the number of nodes that a service may use, if they are too few to keep its replicas
+/// apart.
 ///
 /// Web servers often outnumber their nodes. So several nodes count as too few only if the service's
 /// label declares a database.
@@ -134,8 +135,8 @@ fn crowded_nodes(service: &Service, nodes: &[Arc<Node>]) -> Option<u64> {
     (task::replicas(service) > count && (count == 1 || is_database)).then_some(count)
 }
 
-/// Warns if a new service can write to the data of its *twin*: a service that runs the same program,
-/// as after a database was renamed in a stack file.
+/// Warns if a new service can write to the data of its *twin*: a service that runs the same
+/// program, as after a database was renamed in a stack file.
 ///
 /// This covers the data whose location is not recorded, such as that of bind mounts. For the other
 /// volumes, the caller knows on which node the new service will run.
