@@ -117,8 +117,9 @@ fn abandoned_host_paths(
         return Ok(paths);
     }
 
+    let services = after.find::<Service>(By::All)?;
     for path in data_paths(old.spec().task()) {
-        let mut heirs = after.find::<Service>(By::All)?;
+        let mut heirs = services.clone();
         heirs.retain(|service| writes_to(service.spec().task(), path));
 
         let mut left_node_ids = node_ids_of(before, service_id)?;
