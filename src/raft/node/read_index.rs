@@ -81,3 +81,39 @@ fn respond(readers: Vec<Reader>, result: &Result<u64, ProposeError>) {
         let _ = reader.send(result.clone());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Begins a round for one reader. Returns its context, and the receiver of its result.
+    fn begin(reads: &mut ReadIndex) -> (Vec<u8>, oneshot::Receiver<Result<u64, ProposeError>>) {
+        let (reader, result) = oneshot::channel();
+        let context = reads.begin_round(vec![reader], /* is_leader */ true);
+        (context.unwrap(), result)
+    }
+
+    #[test]
+    fn reader_waits_for_its_own_round_and_then_for_the_applier() {
+        let mut reads = ReadIndex::default();
+        let (request_ctx, mut first) = begin(&mut reads);
+        let (_, mut second) = begin(&mut reads);
+
+        // Entry 10 may have been acknowledged, so the state at entry 9 is stale.
+        let state = ReadState {
+            index: 10,
+            request_ctx,
+        };
+        reads.confirm(vec![state], /* applied */ 9);
+        assert!(first.try_recv().is_err());
+        assert!(reads.awaits_applier());
+
+        reads.observe_applied(10);
+        assert_eq!(first.try_recv(), Ok(Ok(10)));
+
+        // The quorum may have answered before the second read began.
+        assert!(second.try_recv().is_err());
+        reads.fail(&ProposeError::LostLeadership);
+        assert_eq!(second.try_recv(), Ok(Err(ProposeError::LostLeadership)));
+    }
+}

@@ -128,6 +128,32 @@ async fn objects_survive_an_orderly_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn oversized_log_is_compacted_early_and_only_after_a_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::start_with(dir.path(), &RaftStoreOptions::default(), |config| {
+        config.log_bytes_max = 1;
+    });
+    manager.wait_until_leader().await;
+    let count_table_files = || manager.store.db().table_files().unwrap().len();
+    let count_before = count_table_files();
+
+    // An oversized log is compacted every 100 entries, and any other every 10,000.
+    let names: Vec<String> = (0..120).map(|number| format!("c{number}")).collect();
+    let creates = names.iter().map(|name| manager.create(name));
+    futures::future::try_join_all(creates).await.unwrap();
+
+    let deadline = Instant::now() + TIMEOUT;
+    while manager.member.status().first == 1 {
+        assert!(Instant::now() < deadline, "the log was not compacted");
+        tokio::time::sleep(TICK).await;
+    }
+
+    // The log can no longer make up for a WAL that is lost or was not synced.
+    assert!(count_table_files() > count_before);
+    manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_history_is_read_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());

@@ -6,19 +6,22 @@ use tonic::Code;
 use tonic::transport::{Channel, Server};
 
 use super::*;
-use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
-use crate::api::raftpb::{Message, MessageType, Snapshot};
+use crate::api::admin::{CapabilitiesRequest, PeerMessage, RaftHealth, SnapshotChunk};
+use crate::api::raftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 use crate::api::types::raft_client::RaftClient;
 use crate::api::types::raft_membership_client::RaftMembershipClient;
 use crate::api::types::{
     JoinRequest, LeaveRequest, ProcessRaftMessageRequest, ResolveAddressRequest,
     StreamRaftMessageRequest,
 };
+use crate::raft::convert::ChangeKind;
 use crate::raft::testutil::Recording;
 use crate::raft::transport::admission;
 use crate::raft::transport::handshake::{self, Capabilities};
 use crate::raft::transport::server::{DialBack, METADATA_NO_RETRY, PeerService, RaftRpc};
+use crate::services::members::Group;
+use crate::services::rpc::admin::diagnostics::Diagnostics;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::snapshot::Incoming;
 use crate::storage::testutil::TestStore;
@@ -319,6 +322,191 @@ impl Outbox for RecordingOutbox {
     }
 }
 
+/// Waits for a condition on which a member sends no notification, such as its published status.
+async fn wait_until(description: &str, is_reached: impl Fn() -> bool) {
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while !is_reached() {
+        assert!(std::time::Instant::now() < deadline, "{description}");
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+/// Serves member 1 of a group of three. It has no leader yet, and does not campaign.
+async fn serve_follower(outbox: impl Outbox + 'static) -> TestServer {
+    let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
+    let log = MemLog::new(hard_state, entries);
+    let node = TestMember::start_with(1, log, Default::default(), Box::new(outbox), |config| {
+        config.election_ticks = ENDLESS_ELECTION_TICKS;
+    });
+
+    let has_members = || node.member.status().applied >= 3;
+    wait_until("the members are added", has_members).await;
+    serve_member(node).await
+}
+
+/// A sole voter ignores all other senders, so only a larger group depends on these checks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn forged_and_misaddressed_messages_do_not_reach_a_follower() {
+    let outbox = RecordingOutbox(Watched::new(Vec::new()));
+    let server = serve_follower(outbox.clone()).await;
+
+    // Each of these would raise the member's term to 100.
+    let misaddressed = Message {
+        to: Some(7),
+        ..message(MessageType::MsgHeartbeat, 2)
+    };
+    for (node_id, message) in [
+        ("node2", misaddressed),
+        ("node2", message(MessageType::MsgProp, 2)),
+        ("node2", message(MessageType::MsgHeartbeat, 3)),
+        ("node1", message(MessageType::MsgHeartbeat, 1)),
+        ("node9", message(MessageType::MsgVote, 9)),
+    ] {
+        server.process_as(node_id, Some(message)).await.unwrap();
+    }
+
+    // Messages are stepped in order, so the response to this one has the term after all of them.
+    let heartbeat = Message {
+        term: Some(50),
+        ..message(MessageType::MsgHeartbeat, 2)
+    };
+    server.process(Some(heartbeat)).await.unwrap();
+    let term = outbox.0.wait("a response", |sent| {
+        let mut responses = sent.iter().filter(|message| {
+            matches!(
+                message.r#type(),
+                MessageType::MsgHeartbeatResp | MessageType::MsgAppResp
+            )
+        });
+        responses.next().map(Message::term)
+    });
+    assert_eq!(term, 50);
+    server.node.member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn snapshot_of_a_former_leader_or_an_impostor_is_refused() {
+    let server = serve_follower(NoPeers).await;
+    let heartbeat = message(MessageType::MsgHeartbeat, 2);
+    server.process(Some(heartbeat)).await.unwrap();
+    let member = &server.node.member;
+    wait_until("the term is 100", || member.status().term == 100).await;
+
+    let mut peer = PeerClient::new(server.channel.clone());
+    for (from, term, reason) in [
+        (2, 99, "the sender is no longer the leader"),
+        (3, 100, "the raft ID belongs to another node"),
+    ] {
+        let metadata = SnapshotMetadata {
+            index: Some(1000),
+            ..Default::default()
+        };
+        let message = Message {
+            term: Some(term),
+            snapshot: Some(Snapshot {
+                data: None,
+                metadata: Some(metadata),
+            }),
+            ..message(MessageType::MsgSnap, from)
+        };
+        let chunk = SnapshotChunk {
+            message: Some(message),
+            ..Default::default()
+        };
+        let error = peer.send_snapshot(chunk).await.unwrap_err();
+        assert_eq!((error.code(), error.message()), (Code::Aborted, reason));
+    }
+    member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn diverged_member_stores_its_mark_and_tells_its_peers() {
+    let server = serve_follower(NoPeers).await;
+    let member = &server.node.member;
+    assert!(Group::mark_diverged(member).await);
+    assert!(server.node.log.0.with(|log| log.is_marked_diverged));
+    wait_until("the mark is published", || member.status().health.diverged).await;
+
+    // A peer learns it when it connects, and with each acknowledgement.
+    let mut peer = PeerClient::new(server.channel.clone());
+    let response = peer.capabilities(CapabilitiesRequest::default()).await;
+    let capabilities = response.unwrap().into_inner();
+    assert!(capabilities.health.unwrap().diverged);
+    assert!(capabilities.fault.contains("differs"));
+    assert!(capabilities.damaged_dir.is_some());
+
+    let (messages, outgoing) = tokio::sync::mpsc::channel(1);
+    messages.send(PeerMessage::default()).await.unwrap();
+    let stream = tokio_stream::wrappers::ReceiverStream::new(outgoing);
+    let mut acks = peer.messages(stream).await.unwrap().into_inner();
+    let ack = acks.message().await.unwrap().unwrap();
+    assert!(ack.health.unwrap().diverged);
+    assert!(ack.fault.contains("differs"));
+    assert!(ack.damaged_dir.is_some());
+    member.stop().await.unwrap();
+}
+
+/// An outbox whose peers report faults: member 2 its own link and that member 3 is stalled, and
+/// member 3 its own state.
+struct FaultyPeers;
+
+impl Outbox for FaultyPeers {
+    fn send(&mut self, _: Vec<Message>) {}
+
+    fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
+        let health = match raft_id {
+            2 => RaftHealth {
+                stalled_voters: vec![3],
+                lossy_link: true,
+                ..RaftHealth::default()
+            },
+            3 => RaftHealth {
+                diverged: true,
+                ..RaftHealth::default()
+            },
+            _ => return None,
+        };
+        Some(Arc::new(Capabilities {
+            health: Some(health),
+            ..Capabilities::default()
+        }))
+    }
+}
+
+/// Doctor's findings are made from this status, on any manager.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn status_of_a_follower_has_the_faults_that_its_peers_report() {
+    let server = serve_follower(FaultyPeers).await;
+    let member = &server.node.member;
+    let heartbeat = message(MessageType::MsgHeartbeat, 2);
+    server.process(Some(heartbeat)).await.unwrap();
+    let has_report = || member.status().members.iter().any(|view| view.stalled);
+    wait_until("the leader's report is adopted", has_report).await;
+
+    let store = TestStore::new();
+    let diagnostics = Diagnostics {
+        member: member.clone(),
+        store: store.store(),
+        peers: Arc::default(),
+        allow_engine_managers: false,
+        state_dir: Default::default(),
+    };
+    let members = diagnostics.status().members;
+    let faults: Vec<_> = members
+        .iter()
+        .map(|member| (member.stalled, member.lossy_link, member.diverged))
+        .collect();
+    assert_eq!(
+        faults,
+        [
+            (false, false, false),
+            (false, true, false),
+            (true, false, true)
+        ]
+    );
+    member.stop().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreachable_candidate_gets_no_vote() {
     // `FakeDialBack` refuses connections to port 1.
@@ -517,6 +705,22 @@ async fn allowed_engine_joins_as_a_voter() {
             .is_voter(response.raft_id)
     );
     server.node.member.stop().await.unwrap();
+}
+
+/// A Docker Engine cannot process the entries that add or promote a learner.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn engine_does_not_join_beside_a_learner() {
+    let server = serve_with(leader().await, /* allow_engines */ true).await;
+    let member = &server.node.member;
+    let change = member.change(ChangeKind::AddLearner, raft_member(3));
+    change.await.unwrap();
+
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
+    let addr = "10.0.0.2:2".to_owned();
+    let error = membership.join(JoinRequest { addr }).await.unwrap_err();
+    assert!(error.message().contains("is catching up"), "{error}");
+    assert_eq!(member.configuration().members().count(), 2);
+    member.stop().await.unwrap();
 }
 
 /// An Engine that is already a member may repeat its `Join` even without a leader, but only with

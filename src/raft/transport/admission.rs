@@ -584,6 +584,32 @@ mod tests {
     }
 
     #[test]
+    fn raft_id_is_not_replaced_at_an_unsafe_time() {
+        let view = |raft_id, match_index| MemberView {
+            raft_id,
+            node_id: format!("n{raft_id}"),
+            match_index,
+            ..Default::default()
+        };
+        let joiner = Capabilities {
+            raft_id: 2,
+            node_id: "n2".into(),
+            ..Default::default()
+        };
+        let is_allowed =
+            |views: &[MemberView], runs_raft| check_replacement(views, &joiner, runs_raft).is_ok();
+
+        // A running member must have responded to this leader.
+        assert!(is_allowed(&[view(1, 9), view(2, 9)], true));
+        assert!(!is_allowed(&[view(1, 9), view(2, 0)], true));
+
+        // The removal of a stopped member needs a quorum of the others.
+        assert!(is_allowed(&[view(1, 9), view(2, 0), view(3, 9)], false));
+        assert!(is_allowed(&[view(1, 9), view(3, 9)], false));
+        assert!(!is_allowed(&[view(1, 9), view(2, 9)], false));
+    }
+
+    #[test]
     fn joiner_keeps_its_raft_id_only_if_that_is_safe() {
         use ChangeKind::{AddLearner, Remove, Update};
         let members = Members::new(vec![member(1, "a", "a:1"), member(2, "b", "b:1")], vec![3]);

@@ -287,3 +287,48 @@ async fn expire(slot: Weak<ReceiveSlot>, transfer_id: u64) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{Annotations, Config, ConfigSpec};
+    use crate::storage::testutil::TestStore;
+
+    /// The receiver would take a stream that ends between two objects for a whole snapshot.
+    #[tokio::test]
+    async fn chunks_of_a_large_snapshot_add_up_to_all_of_it() {
+        let store = TestStore::new();
+        for id in ["a", "b", "c"] {
+            let spec = ConfigSpec {
+                annotations: Some(Annotations {
+                    name: id.into(),
+                    ..Default::default()
+                }),
+                data: vec![7; CHUNK_BYTES * 2 / 3],
+                ..Default::default()
+            };
+            let config = Config {
+                id: id.into(),
+                spec: Some(spec),
+                ..Default::default()
+            };
+            store.update(|tx| tx.create(config)).await.unwrap();
+        }
+        let snapshot = OutgoingSnapshot::from_store(&store).unwrap();
+        let mut expected = Vec::new();
+        let written = snapshot.write(|piece| {
+            expected.extend_from_slice(&piece);
+            true
+        });
+        assert!(written.unwrap());
+
+        let (output, mut chunks) = mpsc::channel(3);
+        let tail = blocking(move || read_chunks(&snapshot, &output)).await;
+        let mut sent = chunks.recv().await.expect("one chunk is full");
+        while let Some(chunk) = chunks.recv().await {
+            sent.extend_from_slice(&chunk);
+        }
+        sent.extend_from_slice(&tail.unwrap());
+        assert!(sent == expected, "{} bytes were sent", sent.len());
+    }
+}

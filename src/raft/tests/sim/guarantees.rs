@@ -104,3 +104,18 @@ fn power_cut_on_all_managers_loses_no_acknowledged_write() -> Result {
     }
     Ok(())
 }
+
+/// A sole voter would win at once, and each campaign would raise its term.
+#[test]
+fn diverged_manager_does_not_campaign() -> Result {
+    let mut cluster = Cluster::new(0, None);
+    cluster.start(0)?;
+    cluster.run(2 * SECOND)?;
+    let term = cluster.handle(0).unwrap().status().term;
+
+    cluster.mark_diverged(0);
+    cluster.run(10 * SECOND)?;
+    let status = cluster.handle(0).unwrap().status();
+    assert_eq!((status.is_leader, status.term), (false, term));
+    Ok(())
+}
