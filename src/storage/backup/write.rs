@@ -435,3 +435,23 @@ fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupErr
     };
     Ok(Arc::new(Db::open_read_only(database, ring, &options)?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::testutil::{TestStore, ring};
+
+    #[test]
+    fn checkpoint_that_lacks_a_write_is_not_backed_up() {
+        let store = TestStore::new();
+        let temp = tempfile::tempdir().unwrap();
+        let checkpoint = temp.path().join("1");
+        store.checkpoint(&checkpoint).unwrap();
+
+        let error = prepare_checkpoint(&checkpoint, &ring(), store.applied() + 1).unwrap_err();
+        assert!(
+            matches!(error, BackupError::Db(DbError::LostWrites(_))),
+            "{error}"
+        );
+    }
+}

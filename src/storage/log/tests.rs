@@ -96,6 +96,19 @@ fn assert_entries(log: &RaftLog, expected: &[Entry]) {
     }
 }
 
+/// The next start would refuse entries that belong to no member.
+#[test]
+fn log_without_an_owner_accepts_no_entries() {
+    let fixture = Fixture::new();
+    let entry = Entry {
+        index: 1,
+        term: 1,
+        ..Entry::default()
+    };
+    let error = fixture.open().append(&[entry], None).unwrap_err();
+    assert!(matches!(error, LogError::Unclaimed { .. }), "{error}");
+}
+
 #[test]
 fn appends_survive_reopen() {
     let fixture = Fixture::new();

@@ -515,6 +515,26 @@ async fn resources_may_come_before_their_extension() {
     }
 }
 
+/// The store discards an invalid batch without an error, which would lose the valid objects in it.
+#[tokio::test]
+async fn snapshot_with_conflicting_objects_changes_nothing() {
+    let store = TestStore::new();
+    let create = store.update(|tx| tx.create(config("a", 10)));
+    create.await.unwrap();
+    apply_membership(&store);
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
+
+    // Concatenated messages are merged, so this snapshot has the config twice.
+    let (bytes, _) = concat_chunks(&outgoing);
+    let doubled = Snapshot::decode(bytes.repeat(2).as_slice()).unwrap();
+    let mut snapshot = Snapshot::decode(bytes.as_slice()).unwrap();
+    snapshot.store = doubled.store;
+
+    let (_dir, state_dir) = empty_member();
+    receive_in_chunks(&state_dir, &outgoing, &snapshot.encode_to_vec(), 1 << 20);
+    assert_eq!(open_stores(&state_dir).applied.index, 0);
+}
+
 #[tokio::test]
 async fn accept_requires_matching_index_and_term() {
     let store = populated_store().await;

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::staging::Staging;
-use crate::storage::dir::state_dir::{RESTORE_STAGING, StateDir, StateDirError};
+use crate::storage::dir::state_dir::{self, BACKUP_FILE, RESTORE_STAGING, StateDir, StateDirError};
 use crate::testutil::syncs::assert_syncs;
 
 const FILES: [&str; 2] = ["certificates/swarm-node.key", "raft/FORMAT"];
@@ -106,4 +106,28 @@ fn replaced_state_is_kept_even_after_the_node_leaves() {
     assert!(!dir.certificates().exists() && !dir.raft().exists());
     assert!(Marker::ForceFlagUsed.is_set(&dir).unwrap());
     assert_state(&copy.unwrap(), "old");
+}
+
+/// A manager or a repair would write to the database, which the backup's checksums then reject.
+#[test]
+fn backup_is_not_opened_for_writing() {
+    let temp = tempfile::tempdir().unwrap();
+    fs::create_dir_all(temp.path().join("raft/db")).unwrap();
+
+    // A backup is recognized even if its manifest is lost.
+    let error = StateDir::open_existing(temp.path()).unwrap_err();
+    assert!(matches!(error, StateDirError::Backup(_)), "{error}");
+
+    fs::write(temp.path().join(BACKUP_FILE), "").unwrap();
+    let error = StateDir::open(temp.path()).unwrap_err();
+    assert!(matches!(error, StateDirError::Backup(_)), "{error}");
+    assert!(!temp.path().join("LOCK").exists());
+}
+
+#[test]
+fn lack_of_space_is_reported() {
+    let temp = tempfile::tempdir().unwrap();
+    state_dir::require_free(temp.path(), 1).unwrap();
+    let error = state_dir::require_free(temp.path(), 1 << 62).unwrap_err();
+    assert!(matches!(error, StateDirError::NoSpace { .. }), "{error}");
 }

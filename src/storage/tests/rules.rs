@@ -101,3 +101,28 @@ async fn changing_creation_time_moves_name_record() {
     let store = store.reopen();
     assert_eq!(ids::<Service>(&store, By::Name("web".into())), ["1"]);
 }
+
+/// A snapshot could not be installed if it had a resource without its extension.
+#[tokio::test]
+async fn extension_is_removed_only_after_its_resources() {
+    let store = TestStore::new();
+    let extension = Extension {
+        id: "e".into(),
+        annotations: annotations("kind"),
+        ..Default::default()
+    };
+    let resource = Resource {
+        id: "r".into(),
+        annotations: annotations("name"),
+        kind: "kind".into(),
+        ..Default::default()
+    };
+    store.update(|tx| tx.create(extension)).await.unwrap();
+    store.update(|tx| tx.create(resource)).await.unwrap();
+
+    let remove_extension = || store.update(|tx| tx.delete::<Extension>("e"));
+    assert!(matches!(remove_extension().await, Err(StoreError::Rule(_))));
+
+    store.update(|tx| tx.delete::<Resource>("r")).await.unwrap();
+    remove_extension().await.unwrap();
+}

@@ -9,7 +9,8 @@ use crate::storage::store::proposal::HistoryError;
 use crate::storage::testutil::TestStore;
 use crate::storage::watch::{Gap, QUEUE_CHANGES_MAX};
 use crate::storage::{
-    Action, AnyObject, By, EventBatch, Interest, RecvError, ResumeError, Store, StoreError, Table,
+    Action, AnyObject, By, CommittedEntry, EventBatch, Interest, Payload, RecvError, ResumeError,
+    Store, StoreError, Table,
 };
 
 /// Returns a batch's index and object IDs.
@@ -122,6 +123,28 @@ async fn replay_contains_only_effective_changes() {
     assert_eq!(remove.changes[0].action, Action::Remove);
     assert_eq!(remove.changes[0].get::<Service>(), Some(&updated));
     assert!(events.is_live(), "the discarded entry must not be replayed");
+}
+
+#[tokio::test]
+async fn entries_that_are_applied_together_are_delivered_in_order() {
+    let leader = TestStore::new();
+    for id in ["a", "b", "c"] {
+        create(&leader, service(id, id)).await;
+    }
+    let history = leader.proposer().history();
+
+    let follower = TestStore::without_proposer();
+    let mut subscription = follower.watch(&[Interest::All]);
+    let entries = history.iter().map(|(index, data)| CommittedEntry {
+        index: *index,
+        term: 1,
+        payload: Payload::Request(data.clone().into()),
+    });
+    follower.apply(entries.collect()).unwrap();
+
+    for (index, _) in &history {
+        assert_eq!(subscription.try_recv().unwrap().unwrap().index, *index);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

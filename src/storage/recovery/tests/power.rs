@@ -175,3 +175,11 @@ mod counted {
         assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
     }
 }
+
+/// After a failed sync, the page cache may hold entries that the disk lacks.
+#[test]
+fn start_syncs_the_tail_of_the_log() {
+    let temp = TempDir::new().unwrap();
+    drop(create_member(temp.path(), 3));
+    assert_syncs(&["MARK", ".raftlog"], || open(temp.path(), &options())).unwrap();
+}

@@ -247,6 +247,23 @@ fn check_each_file(runs: u32, damage: Damage) {
     }
 }
 
+/// The result would replace the original, although no manager could start from it.
+#[test]
+fn salvage_fails_without_the_cluster_object() {
+    let temp = TempDir::new().unwrap();
+    create_template(temp.path(), 1);
+    let cluster = Cluster {
+        id: "cluster".into(),
+        ..Default::default()
+    };
+    let mut member = Member::start(temp.path()).unwrap();
+    member.write(Action::Remove, Table::Cluster, cluster.encode_to_vec());
+    drop(member);
+
+    let result = salvaged(temp.path()).map(|(_, report)| report);
+    assert!(matches!(result, Err(SalvageError::Unusable(_))));
+}
+
 #[test]
 fn each_file_flipped() {
     check_each_file(3, Damage::Flip);
