@@ -161,7 +161,8 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::storage::testutil::TestStore;
+    use crate::storage::RaftStores;
+    use crate::storage::testutil::{TestStore, ring};
 
     #[test]
     fn only_a_repeated_error_is_recorded_as_corruption() {
@@ -179,5 +180,16 @@ mod tests {
         assert_eq!(store.db().corruption(), None);
         assert_eq!(verify(&["a", "a", "a"]), Err("a".into()));
         assert!(store.db().corruption().is_some());
+    }
+
+    #[test]
+    fn files_that_lack_a_flushed_write_fail_the_check() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        drop(RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap());
+
+        open_read_only(&dir, &ring(), VerifyScope::StateMachine, 0).unwrap();
+        let error = open_read_only(&dir, &ring(), VerifyScope::StateMachine, 1).unwrap_err();
+        assert!(error.to_string().contains("instead of 1"), "{error}");
     }
 }

@@ -560,3 +560,26 @@ fn attribute_values<'a, 'der: 'a>(
         .map(str::to_owned)
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::testutil::TestCluster;
+
+    #[test]
+    fn bundle_has_only_whole_certificates_and_a_bounded_number() {
+        let pem = TestCluster::new().root.roots_pem().to_vec();
+        let bundle = Certificate::parse_bundle(&pem.repeat(BUNDLE_MAX)).unwrap();
+        assert_eq!(bundle.len(), BUNDLE_MAX);
+
+        let too_long = Certificate::parse_bundle(&pem.repeat(BUNDLE_MAX + 1));
+        assert!(matches!(too_long, Err(CertError::TooMany)));
+
+        let other_label = String::from_utf8_lossy(&pem).replace("CERTIFICATE", "PUBLIC KEY");
+        assert!(Certificate::parse_bundle(other_label.as_bytes()).is_err());
+
+        // The signature would not cover these bytes.
+        let with_trailer = [&bundle[0].der[..], &[0]].concat();
+        assert!(Certificate::from_der(&with_trailer).is_err());
+    }
+}

@@ -252,3 +252,47 @@ pub(crate) fn has_leader(status: &Status) -> bool {
             .iter()
             .any(|member| member.leader && !member.reachable)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::roles::Role;
+    use crate::api::types::RaftMember;
+    use crate::identity::testutil::TestCluster;
+    use crate::raft::membership::epoch::Epoch;
+    use crate::raft::{Config, NoPeers};
+    use crate::storage::testutil::ring;
+    use crate::storage::{RaftStoreOptions, RaftStores, Store};
+
+    /// A former member that returns with a quorum of its own calls nobody in the new epoch.
+    #[tokio::test]
+    async fn former_members_are_probed_from_time_to_time() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = Arc::new(StateDir::open(temp.path()).unwrap());
+        let mut stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
+        let raft_id = crate::raft::bootstrap(&mut stores.log, "own", "cluster", "own:1").unwrap();
+        let store = Store::open(stores.db).unwrap();
+        let config = Config::new(raft_id, temp.path().to_owned());
+        let member = crate::raft::start(config, stores.log, store, Box::new(NoPeers)).unwrap();
+
+        let former = RaftMember {
+            addr: "former:1".into(),
+            ..RaftMember::default()
+        };
+        let epoch = Epoch::new(1).fork(2, &[former]);
+        let node = TestCluster::new().node("own", Role::Manager);
+        let monitor = PeerMonitor {
+            security: node.security.clone(),
+            member: member.clone(),
+            directory: Arc::new(PeerDirectory::new(epoch.clone(), raft_id, "own:1".into())),
+            managers: Vec::new(),
+            state_dir: dir.clone(),
+            stored: StoredFence::load(dir, epoch, raft_id),
+        };
+        let is_probed = [0, 1, FORMER_MEMBER_ROUNDS]
+            .map(|round| monitor.targets(round, Vec::new()).contains("former:1"));
+        member.stop().await.unwrap();
+
+        assert_eq!(is_probed, [true, false, true]);
+    }
+}
