@@ -551,6 +551,27 @@ fn failed_and_missed_runs_are_reported() {
 }
 
 #[test]
+fn job_that_waits_for_a_clock_that_was_set_back_is_reported() {
+    // Arguments: the last scheduled time that was served, and the next one. Today is day 10.
+    let findings_with = |served, next_run| {
+        findings(|facts| {
+            let mut job = ServiceFacts::default();
+            job.schedule.served = served;
+            job.next_run = Some(next_run);
+            facts.workload = Arc::new(WorkloadFacts {
+                now: 10 * DAY,
+                services: [("job".to_owned(), job)].into(),
+                ..Default::default()
+            });
+        })
+    };
+    let in_an_hour = 10 * DAY + 3600;
+    assert_eq!(findings_with(in_an_hour, in_an_hour), "warning job_waiting");
+    assert_eq!(findings_with(in_an_hour, 11 * DAY), "");
+    assert_eq!(findings_with(10 * DAY, 10 * DAY), "");
+}
+
+#[test]
 fn findings_of_one_check_are_bounded() {
     let down = |id: u32| {
         (

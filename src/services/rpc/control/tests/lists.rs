@@ -497,6 +497,29 @@ async fn stalled_list_keeps_its_store_view_and_blocks_no_other_list() {
 }
 
 #[tokio::test]
+async fn later_pages_have_the_objects_that_were_removed_meanwhile() {
+    let (env, pages) = stalled_list().await;
+    let removal = env.store.update(|tx: &mut Tx| tx.delete::<Task>("t11"));
+    removal.await.unwrap();
+
+    let tasks = pages.try_concat().await.unwrap();
+    assert_eq!(tasks.last().unwrap().id, "t11");
+}
+
+#[tokio::test]
+async fn paged_list_needs_a_confirmed_leader_or_is_marked_as_local() {
+    let env = Fixture::new();
+    let request = || Request::new(ListTasksRequest::default());
+
+    *env.group.read_from.lock() = Err(ProposeError::Busy);
+    assert!(list::paged(env.control.clone(), request()).await.is_err());
+
+    *env.group.read_from.lock() = Ok(ReadFrom::Local);
+    let response = list::paged(env.control.clone(), request()).await.unwrap();
+    assert_eq!(response.metadata().get(METADATA_READ).unwrap(), "local");
+}
+
+#[tokio::test]
 async fn abandoned_list_stops_its_scan() {
     let (env, pages) = stalled_list().await;
     drop(pages);

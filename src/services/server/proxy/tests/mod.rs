@@ -265,6 +265,20 @@ async fn unconfirmed_leader_returns_neither_the_answer_nor_the_error_of_a_read()
     }
 }
 
+/// The recorder stands for a service that finds out during the read that its manager is deposed.
+#[tokio::test]
+async fn deposed_leader_discards_the_result_of_its_local_read() {
+    let (_cluster, leader, _follower) = leader_and_follower().await;
+    let mut stale = Status::not_found("no such node");
+    let metadata = stale.metadata_mut();
+    metadata.insert(METADATA_READ, READ_LOCAL.parse().unwrap());
+    leader.behavior.lock().error = Some(stale);
+
+    let mut control = ControlClient::new(connect::control_channel(&leader.socket));
+    let result = control.list_nodes(ListNodesRequest::default()).await;
+    assert_eq!(result.unwrap_err().code(), Code::Unavailable);
+}
+
 // Covers unary, server-streaming and client-streaming calls.
 #[tokio::test]
 async fn forwarded_calls_keep_caller_identity() {
