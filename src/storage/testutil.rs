@@ -407,3 +407,22 @@ impl Source for MemorySource {
         std::iter::empty()
     }
 }
+
+/// A guard that makes a directory's file system look full. It replaces the directory with a link to
+/// `/proc`, which has no free blocks. Open files stay usable.
+pub(crate) struct FullDisk(PathBuf);
+
+impl FullDisk {
+    pub(crate) fn at(dir: &Path) -> FullDisk {
+        std::fs::rename(dir, dir.with_extension("aside")).unwrap();
+        std::os::unix::fs::symlink("/proc", dir).unwrap();
+        FullDisk(dir.to_owned())
+    }
+}
+
+impl Drop for FullDisk {
+    fn drop(&mut self) {
+        std::fs::remove_file(&self.0).unwrap();
+        std::fs::rename(self.0.with_extension("aside"), &self.0).unwrap();
+    }
+}

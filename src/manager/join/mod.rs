@@ -754,6 +754,8 @@ async fn request_unlock_key(
 mod tests {
     use super::*;
     use crate::api::roles::Role;
+    use crate::api::types::raft_membership_server::{RaftMembership, RaftMembershipServer};
+    use crate::api::types::{JoinResponse, LeaveRequest, LeaveResponse};
     use crate::identity::testutil::TestCluster;
 
     #[tokio::test]
@@ -818,6 +820,57 @@ mod tests {
         stub.stop().await;
         assert!(
             matches!(error, Some(JoinGroupError::OtherEpoch(_))),
+            "{error:?}"
+        );
+    }
+
+    /// A leader that answers `Join` without a raft ID.
+    struct LeaderWithoutIds;
+
+    #[tonic::async_trait]
+    impl RaftMembership for LeaderWithoutIds {
+        async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+            Ok(Response::new(JoinResponse::default()))
+        }
+
+        async fn leave(&self, _: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
+            Err(Status::unimplemented("leave"))
+        }
+    }
+
+    #[tokio::test]
+    async fn client_refuses_a_response_without_a_raft_id() {
+        let node = TestCluster::new().node("node", Role::Manager);
+        let remote = crate::services::server::bind_remote("127.0.0.1:0".parse().unwrap());
+        let remote = remote.await.unwrap();
+        let advertise = remote.local_addr().unwrap();
+        let routes = |stop: &CancellationToken| {
+            let health = HealthService::default();
+            health.set_serving(RAFT, true);
+            let capabilities = || Capabilities {
+                last_index: 1,
+                ..Capabilities::default()
+            };
+            let peer = PeerService::new(capabilities, None, stop.clone());
+            Routes::new(health.server())
+                .add_service(peer.server())
+                .add_service(RaftMembershipServer::new(LeaderWithoutIds))
+        };
+        let listener = remote.duplicate().unwrap();
+        let leader = InterimServer::start(listener, node.security.clone(), routes);
+
+        let client = JoinClient {
+            security: &node.security,
+            advertise,
+            raft_id: 7,
+            hello: None,
+            log: None,
+            allow_engine_managers: false,
+        };
+        let error = client.request(&advertise.to_string()).await.err();
+        leader.stop().await;
+        assert!(
+            matches!(error, Some(JoinGroupError::NoRaftId(_))),
             "{error:?}"
         );
     }

@@ -282,6 +282,7 @@ fn stalled_leader_steps_down() {
         "the append should still be blocked"
     );
     assert!(!leader.member.status().is_leader);
+    assert!(leader.member.status().wedged);
     let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
     new_leader.write(new_term, b"second");
     leader.log.0.with(|log| log.blocked = false);

@@ -15,10 +15,14 @@ use super::*;
 use crate::api::types::{
     Annotations, Cluster, ClusterSpec, Config as ConfigObject, ConfigSpec, RaftConfig,
 };
+use crate::raft::apply::{StateMachine as _, StoreMachine};
 use crate::raft::bootstrap;
 use crate::storage::crypto::seal::{Dek, DekRing};
+use crate::storage::db::meta;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::log::LogPosition;
 use crate::storage::store::proposal::HistoryError;
+use crate::storage::testutil::TestStore;
 use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError};
 
 /// A member with its store, in a directory that outlives it.
@@ -167,6 +171,21 @@ async fn change_history_is_read_from_the_log() {
     let changes = crate::runtime::blocking(move || member.changes_between(from, to));
     assert_eq!(changes.await.unwrap().len(), 20);
     manager.stop().await;
+}
+
+/// A record that stayed would make the next start treat the installation as interrupted.
+#[test]
+fn finishing_an_install_deletes_its_record() {
+    let store = TestStore::new();
+    let db = store.store().db();
+    let snapshot = LogPosition { index: 40, term: 3 };
+    let mut changes = db.changes();
+    changes.put_record(meta::INSTALLING, &snapshot).unwrap();
+    changes.commit_synced().unwrap();
+
+    let mut machine = StoreMachine::new(store.store(), None);
+    machine.finish_install().unwrap();
+    assert_eq!(db.record::<LogPosition>(meta::INSTALLING).unwrap(), None);
 }
 
 #[cfg(feature = "failpoints")]

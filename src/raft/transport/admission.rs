@@ -641,6 +641,7 @@ mod tests {
                 0,
                 vec![(AddLearner, 99)],
             ),
+            ("no ID", member(0, "c", "c:1"), 0, vec![(AddLearner, 99)]),
             ("taken ID", member(1, "c", "c:1"), 0, vec![(AddLearner, 99)]),
             (
                 "foreign log",

@@ -471,3 +471,29 @@ fn scan_resumes_right_after_each_corrupt_block() {
     // A block of 4 KiB holds fewer than 40 rows.
     assert!((920..1000).contains(&rows), "{rows}");
 }
+
+#[test]
+fn space_is_not_reclaimed_without_room_for_the_compaction() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let db = Arc::new(Db::create(&path, &ring(), &DbOptions::default()).unwrap());
+    let mut changes = db.changes();
+    let applied = LogPosition { index: 1, term: 1 };
+    changes.put_record(meta::APPLIED, &applied).unwrap();
+    changes.commit_synced().unwrap();
+
+    // A sparse file counts as garbage.
+    let garbage = std::fs::File::create(path.join("sparse.log")).unwrap();
+    garbage.set_len(32 << 20).unwrap();
+
+    // The disk fills up during the scan of the rows, after the files were measured.
+    let full = std::cell::OnceCell::new();
+    let cancelled = || {
+        full.get_or_init(|| crate::storage::testutil::FullDisk::at(&path));
+        false
+    };
+    assert!(!db.reclaim_space(&cancelled).unwrap());
+
+    drop(full);
+    assert!(db.reclaim_space(&|| false).unwrap());
+}

@@ -572,6 +572,29 @@ mod tests {
     }
 
     #[test]
+    fn directory_of_another_user_is_rejected() {
+        let temp = tempfile::tempdir().unwrap();
+        // Only root can give a directory away. Other users try the system's empty directories.
+        let foreign = if rustix::process::geteuid().is_root() {
+            let given_away = std::os::unix::fs::chown(temp.path(), Some(1), None);
+            given_away.is_ok().then_some(temp.path())
+        } else {
+            let candidates = ["/proc/fs/nfsd", "/var/empty", "/srv", "/mnt", "/media"];
+            candidates.into_iter().map(Path::new).find(|path| {
+                fs::metadata(path).is_ok_and(|metadata| metadata.uid() == 0)
+                    && fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
+            })
+        };
+        let Some(foreign) = foreign else {
+            println!("skipped: no empty directory of another user");
+            return;
+        };
+
+        let error = prepare_root(foreign).unwrap_err();
+        assert!(matches!(error, StateDirError::OtherOwner { .. }), "{error}");
+    }
+
+    #[test]
     fn lock_conflict_names_the_holder() {
         let temp = tempfile::tempdir().unwrap();
         let first = StateDir::open(temp.path()).unwrap();

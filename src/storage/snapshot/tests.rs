@@ -11,7 +11,7 @@ use crate::api::types::{
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::Identity;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
-use crate::storage::testutil::{TestStore, ring};
+use crate::storage::testutil::{FullDisk, TestStore, ring};
 use crate::storage::{By, Gap, Interest, RecvError, Tx};
 use crate::testutil::syncs::assert_syncs;
 
@@ -110,6 +110,20 @@ fn aborted_transfer_removes_spool() {
     spool.push(&[7; 100_000]).unwrap();
     drop(spool);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
+}
+
+#[test]
+fn snapshot_is_neither_received_nor_installed_on_a_full_disk() {
+    let (_dir, state_dir) = empty_member();
+    let stores = open_stores(&state_dir);
+    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db).unwrap());
+    let mut spool = incoming.begin(&Default::default()).unwrap();
+    spool.push(b"fits").unwrap();
+
+    let _full = FullDisk::at(state_dir.path());
+    assert!(matches!(spool.push(b"more"), Err(SnapshotError::Full)));
+    let installed = incoming.install(&|| true);
+    assert!(matches!(installed, Err(SnapshotError::Full)));
 }
 
 /// Creates a member that has received and accepted a snapshot.

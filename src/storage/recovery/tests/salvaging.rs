@@ -264,6 +264,23 @@ fn salvage_fails_without_the_cluster_object() {
     assert!(matches!(result, Err(SalvageError::Unusable(_))));
 }
 
+/// The watermark reveals a log that is later rolled back, so it must cover the salvaged state.
+#[test]
+fn salvage_writes_the_watermark() {
+    let (original, result) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    create_template(original.path(), 1);
+    let source = StateDir::open_shared(original.path()).unwrap();
+    let target = StateDir::open(result.path()).unwrap();
+    let fallback = (identity(), Epoch::new(1));
+    salvage::salvage(&source, &target, &ring(), fallback, replay).unwrap();
+
+    let watermark = read_watermark(&target).unwrap();
+    drop(target);
+    let member = Member::start(result.path()).unwrap();
+    assert_ne!(watermark.last.index, 0);
+    assert_eq!(watermark.last.index, member.log.last_index());
+}
+
 #[test]
 fn each_file_flipped() {
     check_each_file(3, Damage::Flip);
