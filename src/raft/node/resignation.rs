@@ -22,9 +22,10 @@ const DOUBLINGS_MAX: u32 = 2;
 pub(super) struct Resignation {
     /// The election timeouts without progress after which a leader resigns.
     progress_timeouts: f64,
-    /// The last term in which this member has led, and the time at which it began to.
+    /// The last term in which this member has led.
     term: u64,
-    leading_since: Instant,
+    /// The time at which it began to lead in that term, or first committed after a resignation.
+    grace_began: Instant,
     /// The commit index at the last resignation.
     committed: u64,
     /// The number of resignations at that commit index, up to [`DOUBLINGS_MAX`].
@@ -38,7 +39,7 @@ impl Resignation {
         Resignation {
             progress_timeouts,
             term: 0,
-            leading_since: now,
+            grace_began: now,
             committed: 0,
             doublings: 0,
             paused_until: now,
@@ -57,17 +58,19 @@ impl Resignation {
         now: Instant,
     ) -> Option<Vec<u64>> {
         // If nothing was committed since the last resignation, that did not help. Back off.
-        if raft.raft_log.committed != self.committed {
+        let has_recovered = self.doublings > 0 && raft.raft_log.committed != self.committed;
+        if has_recovered {
             self.doublings = 0;
         }
         let limit = election_timeout.mul_f64(self.progress_timeouts) * 2u32.pow(self.doublings);
 
-        // A new leader gets that much time even if its links were suspect before its election.
-        if raft.term != self.term {
+        // A leader that is new or commits again may still suspect links that have been mended. It
+        // gets that much time for its probes to arrive.
+        if has_recovered || raft.term != self.term {
             self.term = raft.term;
-            self.leading_since = now;
+            self.grace_began = now;
         }
-        if now < self.leading_since + limit || is_quorum(members, |id| !is_stuck(id, limit)) {
+        if now < self.grace_began + limit || is_quorum(members, |id| !is_stuck(id, limit)) {
             return None;
         }
 
