@@ -172,7 +172,7 @@ impl StateDir {
     /// Opens the directory exclusively, creating it if needed. Waits up to 500 ms for the lock.
     pub fn open(path: impl AsRef<Path>) -> Result<StateDir, StateDirError> {
         let path = path.as_ref();
-        prepare_root(path)?;
+        prepare_root(path, rustix::process::geteuid().as_raw())?;
         let path = canonical(path)?;
 
         let lock_path = path.join("LOCK");
@@ -396,7 +396,7 @@ pub(crate) fn require_free(path: &Path, needed: u64) -> Result<(), StateDirError
 }
 
 /// Creates the state directory, or validates an existing one and sets its mode to 0700.
-fn prepare_root(path: &Path) -> Result<(), StateDirError> {
+fn prepare_root(path: &Path, own_uid: u32) -> Result<(), StateDirError> {
     let metadata = files::if_exists(fs::metadata(path));
     let Some(metadata) = metadata.map_err(|error| StateDirError::io("stat", path, error))? else {
         return create_dir(path);
@@ -420,7 +420,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     }
 
     // The directory holds private keys, so only this user may have access.
-    if metadata.uid() != rustix::process::geteuid().as_raw() {
+    if metadata.uid() != own_uid {
         return Err(StateDirError::OtherOwner {
             path: path.display().to_string(),
             uid: metadata.uid(),
@@ -574,23 +574,9 @@ mod tests {
     #[test]
     fn directory_of_another_user_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
-        // Only root can give a directory away. Other users try the system's empty directories.
-        let foreign = if rustix::process::geteuid().is_root() {
-            let given_away = std::os::unix::fs::chown(temp.path(), Some(1), None);
-            given_away.is_ok().then_some(temp.path())
-        } else {
-            let candidates = ["/proc/fs/nfsd", "/var/empty", "/srv", "/mnt", "/media"];
-            candidates.into_iter().map(Path::new).find(|path| {
-                fs::metadata(path).is_ok_and(|metadata| metadata.uid() == 0)
-                    && fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
-            })
-        };
-        let Some(foreign) = foreign else {
-            println!("skipped: no empty directory of another user");
-            return;
-        };
+        let owner = fs::metadata(temp.path()).unwrap().uid();
 
-        let error = prepare_root(foreign).unwrap_err();
+        let error = prepare_root(temp.path(), owner + 1).unwrap_err();
         assert!(matches!(error, StateDirError::OtherOwner { .. }), "{error}");
     }
 
