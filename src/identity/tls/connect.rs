@@ -540,20 +540,21 @@ mod tests {
     #[tokio::test]
     async fn refused_connection_is_distinguished() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let accepting = tokio::spawn(async move { drop(listener.accept().await) });
+        let resetting = listener.local_addr().unwrap();
+        tokio::spawn(async move { drop(listener.accept().await) });
+
+        // This socket never listens. A closed listener would not do: it still accepts connections
+        // while the child process of another test has a copy of it, between fork and exec.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let refusing = socket.local_addr().unwrap();
+
         let clock = Clock::system();
-        let address = Address::tcp(&address);
-        for refused in [false, true] {
+        for (address, refused) in [(resetting, false), (refusing, true)] {
+            let address = Address::tcp(&address.to_string());
             let transport = TransportSecurity::unverified(&clock).unwrap();
             let error = connect(&address, transport).await.unwrap_err();
             assert_eq!(error.is_refused(), refused, "{error}");
-            // The first connection was accepted and dropped. Close the listener so that the second
-            // is refused.
-            accepting.abort();
-            while !accepting.is_finished() {
-                tokio::task::yield_now().await;
-            }
         }
     }
 
