@@ -2,7 +2,7 @@
 
 use crate::harness::members::{config_count, create_config, status};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{assert_contains, stdout};
+use crate::harness::{assert_contains, output_text, stdout};
 use crate::recovery::mistakes::{FORCE, quarantined_copies, swarm_db};
 use swarm_manager::identity::Clock;
 
@@ -16,6 +16,7 @@ const RELEASE_0_3_0: Fixture = Fixture("release-0.3.0", 1_798_502_099);
 const RELEASE_0_4_0: Fixture = Fixture("release-0.4.0", 1_798_611_794);
 const RELEASE_0_5_0: Fixture = Fixture("release-0.5.0", 1_798_711_661);
 const RELEASE_0_6_0: Fixture = Fixture("release-0.6.0", 1_798_793_354);
+const RELEASE_0_7_0: Fixture = Fixture("release-0.7.0", 1_798_872_766);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -290,4 +291,46 @@ async fn backups_of_0_6_0_are_restored() {
     offline(&node, "restore backup other");
     offline(&node, "restore encrypted-backup state");
     assert_serves_replaced_host(&mut node);
+}
+
+/// Asserts that `state` is intact, and that a manager with the KEK of [`RELEASE_0_7_0`] serves its
+/// template and can use its root CA key.
+fn assert_serves_with_kek(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+
+    node.env
+        .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "battery staple".into()));
+    node.start_and_wait_ready();
+    assert_contains(&node.ctl(&["service", "inspect", "app"]), "| trim}}");
+    assert_contains(&node.ctl(&["cluster", "status"]), "under the passphrase");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn state_directory_of_0_7_0_starts() {
+    let mut node = unpack(RELEASE_0_7_0, &[]);
+    assert_contains(&offline(&node, "ls state config"), "unflushed");
+    assert_serves_with_kek(&mut node);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn backups_of_0_7_0_are_restored() {
+    let mut node = unpack(RELEASE_0_7_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+    assert_serves_with_kek(&mut node);
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn diverged_manager_of_0_7_0_keeps_its_mark() {
+    let node = unpack(RELEASE_0_7_0, &[]);
+
+    let output = swarm_db("inspect", &[&node.dir.path().join("diverged")]);
+
+    let report = output_text(&output);
+    assert_contains(&report, "differs from the other managers' data");
+    assert_eq!(output.status.code(), Some(2), "{report}");
 }
