@@ -415,7 +415,7 @@ impl<L: LogStore> Node<L> {
 
         // Heartbeats may pass a link that drops large messages, so raft alone would keep this
         // leader. A suspect link counts too, because the writes that a follower forwards over it
-        // never enter the log. Probes prove nothing while a large entry fills the link.
+        // never enter the log. A link that carries fragments works, whatever its last probe did.
         let is_stuck = |id, limit| {
             self.replication.is_stuck(id, limit)
                 || (self.links.is_suspect(id) && !self.outbox.is_receiving(id))
@@ -428,11 +428,20 @@ impl<L: LogStore> Node<L> {
             election_timeout,
             now,
         ) {
-            tracing::error!(last_index, "entries reach no quorum; stepping down");
+            tracing::error!(last_index, "large messages reach no quorum; stepping down");
             self.step_down();
             for raft_id in stuck_voters {
                 self.links.suspect(raft_id);
             }
+        }
+    }
+
+    /// Counts a lost probe, unless it may have waited behind a large entry. An entry for any voter
+    /// can fill this member's uplink, and so delay the probes of all links.
+    fn on_probe_lost(&mut self, raft_id: u64) {
+        let is_uplink_busy = self.members.voters().any(|id| self.outbox.is_receiving(id));
+        if !is_uplink_busy {
+            self.links.record_probe_lost(raft_id);
         }
     }
 
@@ -731,7 +740,7 @@ impl<L: LogStore> Node<L> {
                     self.raw.report_snapshot(raft_id, status);
                 }
                 Request::ProbeArrived { raft_id } => self.links.record_probe_arrived(raft_id),
-                Request::ProbeLost { raft_id } => self.links.record_probe_lost(raft_id),
+                Request::ProbeLost { raft_id } => self.on_probe_lost(raft_id),
                 Request::FragmentArrived { raft_id } => {
                     election::observe_fragment(&mut self.raw.raft, raft_id);
                 }

@@ -64,8 +64,8 @@ impl Resignation {
         }
         let limit = election_timeout.mul_f64(self.progress_timeouts) * 2u32.pow(self.doublings);
 
-        // A leader that is new or commits again may still suspect links that have been mended. It
-        // gets that much time for its probes to arrive.
+        // A leader that is new or commits again may still suspect links that have been mended. With
+        // the default tick, it gets enough time for its probes to arrive.
         if has_recovered || raft.term != self.term {
             self.term = raft.term;
             self.grace_began = now;

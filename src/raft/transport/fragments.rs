@@ -9,9 +9,8 @@ use tonic::Status;
 
 use crate::api::admin::PeerMessage;
 use crate::api::raftpb;
+use crate::api::roles::MESSAGE_BYTES_MAX;
 
-/// The maximum size of a raft message or snapshot chunk, as in SwarmKit.
-pub(super) const MESSAGE_BYTES_MAX: usize = 4_194_304;
 /// The size of a fragment, which crosses a link of 64 kbit/s in half of the shortest send timeout.
 const FRAGMENT_BYTES: usize = 8 * 1024;
 

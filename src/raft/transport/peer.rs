@@ -57,7 +57,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The size of a probe, which fills a packet even with jumbo frames. The peer sends it back.
 const PROBE_BYTES: usize = 16 * 1024;
-/// The time after which a probe counts as lost. It ends before the next probe would cancel it.
+/// The time after connecting at which a probe counts as lost. The next probe cancels one that took
+/// over a second to connect, so an overloaded host does not pass for a lossy link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to a peer's task, which stops when this is dropped.

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{MembershipService, Nodes, unknown_status};
-use super::fragments::{Assembler, MESSAGE_BYTES_MAX};
+use super::fragments::Assembler;
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{ChunkError, validate_next_chunk};
@@ -28,6 +28,7 @@ use crate::api::admin::{
     CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk,
 };
 use crate::api::raftpb;
+use crate::api::roles::MESSAGE_BYTES_MAX;
 use crate::api::types::raft_membership_server::RaftMembershipServer;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{

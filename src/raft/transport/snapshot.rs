@@ -218,10 +218,10 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::api::roles::MESSAGE_BYTES_MAX;
     use crate::api::roles::Role;
     use crate::api::types::{Annotations, Config, ConfigSpec};
     use crate::identity::testutil::TestCluster;
-    use crate::raft::transport::fragments::MESSAGE_BYTES_MAX;
     use crate::raft::transport::testutil::FakePeer;
     use crate::raft::transport::{Outbox as _, Transport};
     use crate::storage::testutil::TestStore;

@@ -12,9 +12,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::fragments::MESSAGE_BYTES_MAX;
 use super::handshake::PeerDirectory;
 use crate::api::raftpb;
+use crate::api::roles::MESSAGE_BYTES_MAX;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{
     ProcessRaftMessageRequest, ProcessRaftMessageResponse, ResolveAddressRequest,

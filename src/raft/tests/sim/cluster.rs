@@ -107,6 +107,8 @@ struct SimOutbox {
     peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
     /// The raft IDs of the peers whose links are to be probed.
     probes: Arc<Mutex<Vec<u64>>>,
+    /// Whether the peers report that they are receiving the fragments of a large entry.
+    is_sending_fragments: Arc<Mutex<bool>>,
 }
 
 impl Outbox for SimOutbox {
@@ -119,6 +121,10 @@ impl Outbox for SimOutbox {
 
     fn probe_link(&mut self, raft_id: u64) {
         self.probes.lock().push(raft_id);
+    }
+
+    fn is_receiving(&self, _raft_id: u64) -> bool {
+        *self.is_sending_fragments.lock()
     }
 
     fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
@@ -1013,6 +1019,14 @@ impl Cluster {
                 ..RaftHealth::default()
             });
         }
+    }
+
+    /// Begins or ends a time in which a large entry fills the uplink of `host`, so that no probe
+    /// arrives in time.
+    pub(crate) fn set_uplink_busy(&mut self, host: usize, is_busy: bool) {
+        self.hosts[host].loses_large_messages = is_busy;
+        let outbox = &self.member(host).unwrap().outbox;
+        *outbox.is_sending_fragments.lock() = is_busy;
     }
 
     fn carries_large_messages(&self, from: usize, to: usize) -> bool {

@@ -163,6 +163,23 @@ fn slow_forwarded_call_exposes_the_manager_with_the_bad_link() -> Result {
 }
 
 #[test]
+fn probes_that_wait_behind_a_large_entry_do_not_depose_the_leader() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.run(20 * SECOND)?;
+    let term = status(&cluster, 0).term;
+
+    cluster.set_uplink_busy(0, true);
+    cluster.handle(1).unwrap().report_slow_call();
+    cluster.run(40 * SECOND)?;
+    assert!(!status(&cluster, 0).health.lossy_link);
+
+    cluster.set_uplink_busy(0, false);
+    cluster.run(10 * SECOND)?;
+    assert_eq!(status(&cluster, 0).term, term);
+    Ok(())
+}
+
+#[test]
 fn only_possible_leader_returns_and_resigns_less_often() -> Result {
     let mut cluster = start(3, None)?;
     cluster.mark_diverged(1);
