@@ -328,7 +328,15 @@ mod slow {
         );
         assert_eq!(manager.sh(CONTAINER), container);
         assert_eq!(site.driver.attachment_count(), 1);
-        manager.sh(&format!("docker kill {container}"));
+
+        // Docker's manager loses a volume that a new task claims while the node is releasing it.
+        // The next task therefore starts only after that.
+        manager.sh(&on_engine("docker service scale -d db=0"));
+        manager.wait_output(
+            &on_engine("docker volume ls --cluster | grep -o created"),
+            "created",
+        );
+        manager.sh(&on_engine("docker service scale -d db=1"));
         site.wait_starts("host2 host1 host1");
     }
 }
