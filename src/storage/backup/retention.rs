@@ -42,6 +42,7 @@ impl PartialLock {
 
     /// Returns true if the directory is known to be locked.
     fn is_locked(partial: &Path) -> bool {
+        state_dir::wait_until_unlocked(partial);
         let lock = |file: File| flock(&file, FlockOperation::NonBlockingLockExclusive);
         File::open(partial).is_ok_and(|file| lock(file) == Err(rustix::io::Errno::WOULDBLOCK))
     }

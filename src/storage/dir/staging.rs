@@ -71,6 +71,7 @@ impl Staging {
         let io_error = |operation| move |error| StateDirError::io(operation, target, error);
 
         // Check under the lock, because a concurrent restore may have filled the target meanwhile.
+        state_dir::wait_until_unlocked(target);
         let lock = File::open(target).map_err(io_error("open"))?;
         let in_use = "is being written by another restore or import";
         lock.try_lock()

@@ -471,6 +471,22 @@ fn take_lock(path: &Path, lock: &mut File, operation: FlockOperation) -> Result<
     }
 }
 
+/// Waits up to [`LOCK_TIMEOUT`] until nobody has locked the file or directory `path`. The caller's
+/// own attempt to lock it reports any failure.
+///
+/// A child process shares the locks of its parent until it has started its program. If another
+/// thread runs a command just then, a lock outlasts the file that took it.
+pub(crate) fn wait_until_unlocked(path: &Path) {
+    let Ok(mut file) = File::open(path) else {
+        return;
+    };
+
+    if take_lock(path, &mut file, FlockOperation::NonBlockingLockExclusive).is_ok() {
+        // Unlike closing the file, this also releases the lock for a child that shares it.
+        let _ = file.unlock();
+    }
+}
+
 /// Describes the holder of a contended lock.
 fn lock_holder(lock: &mut File) -> String {
     // If a shared lock succeeds, the holder is a reader and the process ID in `LOCK` is stale.

@@ -73,6 +73,9 @@ pub(crate) fn open_engine<F: FileSystem>(
         ..Config::default()
     };
 
+    // raft-engine tries its lock only once.
+    state_dir::wait_until_unlocked(&engine_dir.join("LOCK"));
+
     let opened = catch_unwind(AssertUnwindSafe(|| {
         Engine::open_with_file_system(config, Arc::new(files))
     }));

@@ -225,6 +225,23 @@ fn locked_log_is_not_reported_as_corrupt() {
     assert!(!error.contains("corrupt"), "{error}");
 }
 
+#[test]
+fn log_opens_although_its_last_lock_lingers() {
+    let fixture = Fixture::new();
+    drop(fixture.log_with_entries(1));
+    let path = fixture.dir().raft_log().join("LOCK");
+
+    // This stands for a child process that has inherited the lock, and has not started its program.
+    let lock = std::fs::File::open(path).unwrap();
+    lock.lock().unwrap();
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        lock.unlock().unwrap();
+    });
+
+    assert_eq!(fixture.open().last_index(), 1);
+}
+
 /// raft-engine would panic on such appends, so the wrapper must reject them.
 #[test]
 fn gaps_and_compacted_indexes_are_rejected() {
