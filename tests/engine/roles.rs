@@ -125,10 +125,10 @@ mod slow {
         // is unsafe under that ID, so it must fail, both through the Engine and through a `swarmd`.
         third.kill();
         let saved = clone_node(&third);
-        rejoin(&third, None);
-        let join_flags = third.flags.clone();
-        let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
-        for flags in [join_flags.clone(), through_swarmd] {
+        let join_flags = std::mem::take(&mut third.flags);
+        for (via, flags) in [(None, join_flags.clone()), (Some(&second), Vec::new())] {
+            // Only `swarm-db rejoin` excludes the other managers that the node has saved.
+            rejoin(&third, via);
             third.flags = flags;
             third.spawn();
             third.wait_line("old raft ID");
