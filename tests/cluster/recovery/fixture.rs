@@ -31,12 +31,17 @@ fn unpack(Fixture(name, written_at): Fixture, flags: &[&str]) -> Swarmd {
     node
 }
 
-/// Runs `swarm-db` in the node's directory and with its clock, and returns the output.
-fn offline(node: &Swarmd, args: &str) -> String {
+/// Runs `swarm-db` in the node's directory and with its clock.
+fn run_offline(node: &Swarmd, args: &str) -> std::process::Output {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     command.current_dir(node.dir.path()).args(args.split(' '));
     command.env("SWARM_BACKUP_PASSPHRASE", "correct horse");
-    stdout(command.envs(node.env.clone()).output().unwrap()).unwrap()
+    command.envs(node.env.clone()).output().unwrap()
+}
+
+/// Returns the output of [`run_offline`], which must succeed.
+fn offline(node: &Swarmd, args: &str) -> String {
+    stdout(run_offline(node, args)).unwrap()
 }
 
 async fn assert_serves_fixture(node: &mut Swarmd) {
@@ -328,7 +333,7 @@ async fn backups_of_0_7_0_are_restored() {
 fn diverged_manager_of_0_7_0_keeps_its_mark() {
     let node = unpack(RELEASE_0_7_0, &[]);
 
-    let output = swarm_db("inspect", &[&node.dir.path().join("diverged")]);
+    let output = run_offline(&node, "inspect diverged");
 
     let report = output_text(&output);
     assert_contains(&report, "differs from the other managers' data");
