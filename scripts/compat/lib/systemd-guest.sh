@@ -212,9 +212,13 @@ outages() {
         says "did not respond" fails timeout 25 swarmctl doctor
     }
 
-    step "a restart, a reload, a crash and a freeze of the manager"
+    # The restart races with the command that asked for it, so one reload would prove little.
+    step "a reload is no failure of the unit"
+    for _ in 1 2 3 4 5; do restarts systemctl reload swarmd; done
+    [[ $(journalctl --unit swarmd) != *"Failed with result"* ]]
+
+    step "a restart, a crash and a freeze of the manager"
     restarts systemctl restart swarmd
-    restarts systemctl reload swarmd
     restarts systemctl kill --kill-whom=main --signal=KILL swarmd
     restarts freeze
 
