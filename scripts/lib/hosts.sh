@@ -4,6 +4,8 @@
 # Source this file from bash; everything is removed on exit.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+source scripts/lib/assert.sh
+source scripts/lib/recipes.sh
 
 [ "$(id -u)" = 0 ] || { echo "$0: must run as root to start Docker Engines" >&2; exit 1; }
 PATH="$(realpath "${CARGO_TARGET_DIR:-target}/${PROFILE:-debug}"):/usr/bin:/usr/sbin:$PATH"
@@ -22,23 +24,6 @@ cleanup() {
     exit "$status"
 }
 trap cleanup EXIT
-
-# retry COMMAND...: repeats a command silently until it succeeds, for up to two minutes.
-retry() {
-    local deadline=$((SECONDS + 120))
-    until "$@" >"$work/retry.out" 2>&1; do
-        ((SECONDS < deadline)) || { echo "timed out: $*" | cat - "$work/retry.out" >&2; return 1; }
-        sleep 0.5
-    done
-}
-
-# prints EXPECTED COMMAND...: fails unless the command succeeds with this output.
-prints() {
-    local output
-    output=$("${@:2}") && [ "$output" = "$1" ] && return
-    echo "${*:2}: expected '$1', got '$output'" >&2
-    return 1
-}
 
 # on HOST COMMAND...: runs a command on a host.
 on() { nsenter --target "${namespace[$1]}" --net --uts --mount --wd="$PWD" "${@:2}"; }

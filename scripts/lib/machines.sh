@@ -9,7 +9,10 @@ set -Eeuo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [ "$(id -u)" = 0 ] || { echo "$0: must run as root to boot hosts" >&2; exit 1; }
 source scripts/compat/lib/debian.sh
+source scripts/lib/assert.sh
+source scripts/lib/recipes.sh
 
+retry_seconds=180
 suite=${SWARM_COMPAT_SUITE:-trixie}
 root=$cache/systemd-$suite
 binaries=$(realpath -m "${CARGO_TARGET_DIR:-target}/${PROFILE:-debug}")
@@ -36,15 +39,6 @@ trap 'echo "failed at $BASH_SOURCE:$LINENO: $BASH_COMMAND" >&2' ERR
 on() {
     timeout 1200 nsenter --all --target "${init[$1]}" \
         env -i HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin "${@:2}"
-}
-
-# prints TEXT COMMAND...: repeats a command until it succeeds and its output contains the text.
-prints() {
-    local deadline=$((SECONDS + 180)) output
-    until output=$("${@:2}" 2>&1) && [[ $output == *"$1"* ]]; do
-        ((SECONDS < deadline)) || { echo "${*:2}: expected '$1', got '$output'" >&2; return 1; }
-        sleep 0.5
-    done
 }
 
 install_debian() {
@@ -101,13 +95,13 @@ boot() {
         --capability=CAP_BPF --system-call-filter='@keyring bpf' --bind-ro "$dist:/dist" \
         --bind "$disk/docker:/var/lib/docker" "${flags[@]}" >"$disk/log" 2>&1 &
     nspawn[$1]=$!
-    prints "" pgrep --parent $! --exact systemd || { cat "$disk/log" >&2; false; }
+    retry pgrep --parent $! --exact systemd || { cat "$disk/log" >&2; false; }
     init[$1]=$(pgrep --parent $! --exact systemd)
     nsenter --net --target "$switch" ip link add "host$1" up master lan type veth \
         peer name eth0 netns "${init[$1]}"
     on "$1" ip addr add "${2:-192.0.2.$1}/24" dev eth0
     on "$1" ip link set eth0 up
-    prints running on "$1" sh -c 'systemctl is-system-running --wait | sed s/degraded/running/'
+    wait_output --partial running on "$1" sh -c 'systemctl is-system-running --wait | sed s/degraded/running/'
 }
 
 # power_off N: unplugs a host, so that its peers see no connection close, and kills its processes.
@@ -149,9 +143,6 @@ add_pair() {
 
 step() { echo "== $*"; }
 
-# advised TEXT: prints the first command in backticks on the first input line that has the text.
-advised() { awk -F'`' -v text="$1" 'index($0, text) && NF > 2 && !found++ { print $2 } END { exit !found }'; }
-
 # follow_advice N TEXT: runs the command that $work/out advises on a host.
 follow_advice() {
     local command
@@ -176,9 +167,8 @@ join() {
 # recipe N NAME [VARIABLE=VALUE...]: runs a block of commands from a guide, and adds it to $tested.
 recipe() {
     local commands
-    commands=$(sed -n "/<!-- recipe: $2 -->/,/\`\`\`\$/p" docs/*.md | sed '1,2d;$d')
+    commands=$(read_recipe "$2") || return
     tested+="$2 "
-    [ -n "$commands" ] || { echo "no recipe $2" >&2; return 1; }
     on "$1" env STATE=/var/lib/swarmd "${@:3}" bash -eo pipefail -c "$commands" </dev/null >"$work/out" 2>&1 ||
         { cat "$work/out" >&2; return 1; }
 }
@@ -187,4 +177,4 @@ recipe() {
 [ -n "${SWARM_DIST:-}" ] || package_debug_binaries
 unshare --net sh -ec 'ip link add lan up type bridge; exec sleep infinity' &
 switch=$!
-prints lan nsenter --net --target $switch ip link show lan
+wait_output --partial lan nsenter --net --target $switch ip link show lan

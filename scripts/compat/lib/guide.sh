@@ -5,9 +5,6 @@
 docker() { on manager docker "$@"; }
 swarmctl() { on manager swarmctl "$@"; }
 
-# yaml_block GUIDE N: prints the Nth YAML block of a guide.
-yaml_block() { awk -v n="$2" '/```/ { inside = /```yaml/ && ++seen == n; next } inside' "$1"; }
-
 # add_program FILE: puts a program and the host's C library into the image of all later hosts.
 add_program() {
     cp "$1" "$work/image/bin"

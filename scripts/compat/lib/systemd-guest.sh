@@ -2,8 +2,11 @@
 # The scenarios of scripts/compat/systemd. Each modifies the system, and runs on a new host.
 set -Eeuo pipefail
 [ "$(systemd-detect-virt --container)" = systemd-nspawn ]
-trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+trap 'echo "failed at $BASH_SOURCE:$LINENO: $BASH_COMMAND" >&2' ERR
+source scripts/lib/assert.sh
+source scripts/lib/recipes.sh
 
+retry_seconds=180
 config=/etc/swarmd/swarmd.toml
 typo='backup-dri = "/x"'
 mount_socket=(--mount 'type=bind,src=/run/docker.sock,dst=/run/docker.sock')
@@ -11,19 +14,10 @@ mount_socket=(--mount 'type=bind,src=/run/docker.sock,dst=/run/docker.sock')
 # Docker's unit allows only three starts a minute, so each step resets the count.
 step() { echo "== $*" && systemctl reset-failed; }
 property() { systemctl show --value -p "$2" "$1"; }
-fails() { ! "$@"; }
 install() { dpkg -i --force-confold /dist/*.deb >/dev/null; }
 upgrade() { dpkg -i --force-confold /dist/*.deb; }
 start_plain() {
     docker run -d --name plain --network none --stop-timeout 0 busybox sleep 9999 >/dev/null
-}
-
-# says TEXT COMMAND...: like prints, but the first attempt must succeed.
-says() {
-    local output
-    output=$("${@:2}" 2>&1) && [[ $output == *"$1"* ]] && return
-    echo "${*:2}: expected '$1', got '$output'" >&2
-    return 1
 }
 
 # follows TEXT COMMAND...: runs a command, and then the one that its line with the text advises.
@@ -37,7 +31,7 @@ follows() {
 create() {
     docker service create -d --no-resolve-image --stop-grace-period 0s --restart-delay 0s \
         --name "$@" busybox sleep 9999 >/dev/null
-    prints "$1.1" docker ps
+    wait_output --partial "$1.1" docker ps
 }
 
 # Prints the Docker socket that the task of a service mounts.
@@ -67,30 +61,30 @@ installation() {
     systemctl start swarmd
     swarmctl service create -d --name idle --replicas 0 busybox >/dev/null
     systemctl restart swarmd
-    prints idle swarmctl service ls
+    wait_output --partial idle swarmctl service ls
     swarmd leave --force >/dev/null
-    prints inactive property swarmd ActiveState
+    wait_output --partial inactive property swarmd ActiveState
 
     step "a failed pairing is undone"
     echo "$typo" >$config
-    says 'did you mean "backup-dir"' fails swarmd-pair enable
+    assert_output --partial 'did you mean "backup-dir"' fails swarmd-pair enable
     : >$config
     echo SWARM_ROOT_CA_PASSPHRASE_FILE=/missing >/etc/default/swarmd
-    says /missing fails swarmd-pair enable
+    assert_output --partial /missing fails swarmd-pair enable
     rm /etc/default/swarmd
     echo 'state-dir = "/proc/swarmd"' >$config
-    says "was undone" fails swarmd-pair enable
-    says "not paired" fails swarmd-pair status
-    says plain docker ps
+    assert_output --partial "was undone" fails swarmd-pair enable
+    assert_output --partial "not paired" fails swarmd-pair status
+    assert_output --partial plain docker ps
 
     step "pairing"
     echo 'listen-metrics = "127.0.0.1:9325"' >$config
     follows "To create" swarmd-pair enable
-    says "Already paired" swarmd-pair enable
+    assert_output --partial "Already paired" swarmd-pair enable
     systemd-analyze verify --man=no swarmd.service swarmd.socket docker.socket
-    prints manager property swarmd StatusText
-    prints "swarm_manager_leader 1" curl -fsS 127.0.0.1:9325/metrics
-    prints backup- ls /var/backups/swarmd
+    wait_output --partial manager property swarmd StatusText
+    wait_output --partial "swarm_manager_leader 1" curl -fsS 127.0.0.1:9325/metrics
+    wait_output --partial backup- ls /var/backups/swarmd
     create web "${mount_socket[@]}"
 
     step "the view socket survives a restart, beside a listener from the file"
@@ -99,37 +93,37 @@ installation() {
     view=${view%/run/docker.sock}/view/docker.sock
     echo 'listen-docker-api = ["/run/swarmd-ci/docker.sock,role=deploy,stack=shop"]' >>$config
     systemctl restart swarmd
-    prints viewer docker -H "$view" service ls
-    says "role view may not" fails docker -H "$view" service rm viewer
-    says "role deploy may not" fails docker -H unix:///run/swarmd-ci/docker.sock service rm viewer
+    wait_output --partial viewer docker -H "$view" service ls
+    assert_output --partial "role view may not" fails docker -H "$view" service rm viewer
+    assert_output --partial "role deploy may not" fails docker -H unix:///run/swarmd-ci/docker.sock service rm viewer
     docker service rm viewer >/dev/null
 
     step "unpairing is reversible, and neither step restarts the Engine"
-    says "demote --wait $(docker node ls -q)" fails swarmd-pair disable
-    says web.1 swarmd-pair disable --force
-    prints false docker info -f '{{.Swarm.ControlAvailable}}'
+    assert_output --partial "demote --wait $(docker node ls -q)" fails swarmd-pair disable
+    assert_output --partial web.1 swarmd-pair disable --force
+    wait_output --partial false docker info -f '{{.Swarm.ControlAvailable}}'
     swarmd-pair enable >/dev/null
-    prints web docker service ls
+    wait_output --partial web docker service ls
     [ "$(property docker MainPID)" = "$engine" ]
 
     step "the moved socket survives a restart of the Engine"
     systemctl restart docker
-    prints web.1 docker ps
+    wait_output --partial web.1 docker ps
 
     step "a stopped Engine stays stopped until a client needs it"
     systemctl --quiet stop docker
     systemctl restart swarmd
-    prints "it is stopped" fails swarmctl doctor
+    wait_output --partial "it is stopped" fails swarmctl doctor
     [ "$(property docker ActiveState)" = inactive ]
-    prints web.1 docker ps
+    wait_output --partial web.1 docker ps
 
     step "removal restores Docker and keeps the state"
-    says "no quorum without it" fails dpkg --remove swarmd
-    says web docker service ls
+    assert_output --partial "no quorum without it" fails dpkg --remove swarmd
+    assert_output --partial web docker service ls
     follows "To go on" fails dpkg --remove swarmd
     dpkg --purge swarmd >/dev/null
     systemctl restart docker
-    says plain docker ps -a
+    assert_output --partial plain docker ps -a
     [ -z "$(find /etc -name 'swarmd*' ! -path /etc/swarmd)" ]
     [ -d /var/lib/swarmd/raft ]
 
@@ -140,7 +134,7 @@ installation() {
     hash -r
     swarm-db verify /var/lib/swarmd >/dev/null
     swarmd-pair enable
-    prints web docker service ls
+    wait_output --partial web docker service ls
 
     step "the release is complete and self-contained"
     dpkg-deb -x /dist/*.deb /tmp/deb
@@ -170,15 +164,15 @@ start_streams() {
         timeout 20 docker ps | grep idle >/dev/null || echo failed
         sleep 0.5
     done >/tmp/ps 2>&1 &
-    for stream in exec logs build; do prints first grep -x first /tmp/$stream; done
+    for stream in exec logs build; do wait_output --partial first grep -x first /tmp/$stream; done
 }
 
 finish_streams() {
     touch /tmp/www/end
     wait
-    says "first last exit 7" xargs -a /tmp/exec
-    says "first last exit 0" xargs -a /tmp/logs
-    says "first last exit 0" xargs -a <(grep -xE 'first|last|exit.*' /tmp/build)
+    assert_output --partial "first last exit 7" xargs -a /tmp/exec
+    assert_output --partial "first last exit 0" xargs -a /tmp/logs
+    assert_output --partial "first last exit 0" xargs -a <(grep -xE 'first|last|exit.*' /tmp/build)
     fails grep . /tmp/ps
 }
 
@@ -195,8 +189,8 @@ outages() {
         local manager
         manager=$(property swarmd MainPID)
         "$@"
-        prints "" fails kill -0 "$manager"
-        prints 1/1 docker -H "$mounted" service ls
+        retry fails kill -0 "$manager"
+        wait_output --partial 1/1 docker -H "$mounted" service ls
     }
     # keeps COMMAND...: asserts that a command leaves the manager running.
     keeps() {
@@ -204,12 +198,12 @@ outages() {
         manager=$(property swarmd MainPID)
         "$@"
         [ "$(property swarmd MainPID)" = "$manager" ]
-        says 1/1 docker service ls
+        assert_output --partial 1/1 docker service ls
     }
     # shellcheck disable=SC2317 # Called through restarts.
     freeze() {
         systemctl kill --kill-whom=main --signal=STOP swarmd
-        says "did not respond" fails timeout 25 swarmctl doctor
+        assert_output --partial "did not respond" fails timeout 25 swarmctl doctor
     }
 
     # The restart races with the command that asked for it, so one reload would prove little.
@@ -228,7 +222,7 @@ outages() {
     rm /etc/default/swarmd
     echo "$typo" >$config
     keeps fails systemctl reload swarmd 2>/dev/null
-    prints 'did you mean "backup-dir"' systemctl status --full swarmd
+    wait_output --partial 'did you mean "backup-dir"' systemctl status --full swarmd
     keeps upgrade >/tmp/upgrade 2>&1
     : >$config
     restarts follows "was not upgraded" cat /tmp/upgrade
@@ -237,7 +231,7 @@ outages() {
     echo "$typo" >$config
     fails systemctl restart swarmd 2>/dev/null
     [ "$(property swarmd ActiveState)" = failed ]
-    says "systemctl status swarmd" fails docker service ls
+    assert_output --partial "systemctl status swarmd" fails docker service ls
     : >$config
     systemctl start swarmd
     restarts install
@@ -245,22 +239,22 @@ outages() {
     step "a restart of the proxy"
     proxy=$(pgrep --parent "$(property swarmd-proxy MainPID)")
     follows "The proxy" cat /tmp/upgrade
-    says 1/1 docker -H "$mounted" service ls
+    assert_output --partial 1/1 docker -H "$mounted" service ls
 
     step "exec, logs -f, build and ps were not affected"
     finish_streams
-    prints "" fails kill -0 "$proxy"
+    retry fails kill -0 "$proxy"
 
     step "a task with a dead socket is replaced if its policy allows, and otherwise reported"
     create once --restart-condition none "${mount_socket[@]}"
     web=$(docker ps -qf name=^web)
     systemctl stop swarmd.socket swarmd-proxy.service
     systemctl restart swarmd.socket swarmd.service
-    prints "container once.1" fails swarmctl doctor
-    prints "" fails docker top "$web"
-    prints web.1 docker ps
-    says once.1 docker ps
-    prints 1/1 docker -H "$(socket_of web)" service ls
+    wait_output --partial "container once.1" fails swarmctl doctor
+    retry fails docker top "$web"
+    wait_output --partial web.1 docker ps
+    assert_output --partial once.1 docker ps
+    wait_output --partial 1/1 docker -H "$(socket_of web)" service ls
 }
 
 autolock() {
@@ -275,8 +269,8 @@ autolock() {
         key=$(docker swarm unlock-key -q --rotate)
         manager=$(property swarmd MainPID)
         $command
-        prints "" fails kill -0 "$manager"
-        prints 1/1 docker service ls
+        retry fails kill -0 "$manager"
+        wait_output --partial 1/1 docker service ls
     done
     [ "$(docker ps -q)" = "$container" ]
     fails grep -rsF -D skip "$key" /run/{systemd,swarmd} /var/{log,lib/swarmd} /etc /tmp \
@@ -285,27 +279,27 @@ autolock() {
     step "a plan works in the unit, and does not start a stopped Engine"
     echo '{version: "3", services: {db: {image: busybox}}}' >/root/shop.yml
     # After the upgrade above, the plan finds no node until the Engine has reconnected.
-    prints shop_db swarmctl plan stack deploy --resolve-image never -c /root/shop.yml shop
+    wait_output --partial shop_db swarmctl plan stack deploy --resolve-image never -c /root/shop.yml shop
     fails docker service inspect shop_db &>/dev/null
     systemctl --quiet stop docker
-    says "it is stopped" fails swarmctl plan stack deploy --resolve-image never -c /root/shop.yml shop
-    says inactive property docker ActiveState
+    assert_output --partial "it is stopped" fails swarmctl plan stack deploy --resolve-image never -c /root/shop.yml shop
+    assert_output --partial inactive property docker ActiveState
     systemctl start docker
 
     step "a stop locks, and an upgrade then says so"
     systemctl stop swarmd
     systemctl start swarmd
-    says Locked property swarmd StatusText
-    says "swarmctl unlock" fails swarmd-pair disable
+    assert_output --partial Locked property swarmd StatusText
+    assert_output --partial "swarmctl unlock" fails swarmd-pair disable
     follows "swarmd is locked" upgrade <<<"$key"
-    prints 1/1 docker service ls
+    wait_output --partial 1/1 docker service ls
 
     step "an unlock does not wait for an Engine that waits for the manager"
     systemctl --quiet stop docker swarmd
     systemctl start swarmd
     systemctl start --no-block docker
     timeout 10 docker swarm unlock <<<"$key"
-    prints 1/1 docker service ls
+    wait_output --partial 1/1 docker service ls
 }
 
 advice() {
@@ -314,27 +308,27 @@ advice() {
     engine_flags --metrics-addr 127.0.0.1:9323 --experimental
     echo 'listen-metrics = "127.0.0.1:9323"' >$config
     swarmd-pair enable >/dev/null
-    says "change listen-metrics" fails docker swarm init
-    says "change listen-metrics" fails docker swarm join 192.0.2.9 \
+    assert_output --partial "change listen-metrics" fails docker swarm init
+    assert_output --partial "change listen-metrics" fails docker swarm join 192.0.2.9 \
         --token "SWMTKN-1-$(printf %050d 1)-$(printf %025d 1)"
-    says inactive docker info -f '{{.Swarm.LocalNodeState}}'
+    assert_output --partial inactive docker info -f '{{.Swarm.LocalNodeState}}'
     sed -i s/9323/9325/ $config
     systemctl reload swarmd
-    prints "now a manager" docker swarm init
+    wait_output --partial "now a manager" docker swarm init
 
     step "doctor does not suggest the logs of a task that never ran"
     docker service create -d --no-resolve-image --restart-delay 0s --name typo \
         127.0.0.1:1/missing >/dev/null
-    prints "swarmctl service explain typo" fails swarmctl doctor
+    wait_output --partial "swarmctl service explain typo" fails swarmctl doctor
 
     step "a user without access is told how to get it"
-    says "use sudo -E" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
+    assert_output --partial "use sudo -E" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
 
     step "a corrupt database is named, with the remedy"
     systemctl stop swarmd
     find /var/lib/swarmd/raft -name CURRENT -exec sh -c 'echo junk >"$1"' sh {} \;
     systemctl start swarmd
-    prints "swarm-db" fails swarmctl doctor
+    wait_output --partial "swarm-db" fails swarmctl doctor
 }
 
 migration() {
@@ -342,8 +336,8 @@ migration() {
     docker swarm init >/dev/null
     step "a TCP listener stops the plan and the pairing"
     engine_flags -H tcp://127.0.0.1:2375 --tls=false
-    prints tcp://127.0.0.1:2375 fails swarmctl migrate plan
-    says "TCP listener" fails swarmd-pair enable
+    wait_output --partial tcp://127.0.0.1:2375 fails swarmctl migrate plan
+    assert_output --partial "TCP listener" fails swarmd-pair enable
 
     step "so does an authorization plugin"
     mkdir -p /run/docker/plugins
@@ -354,17 +348,17 @@ migration() {
         head -c "${length:-0}" >/dev/null
         printf "HTTP/1.0 200 OK\r\n\r\n{\"Implements\": [\"authz\"], \"Allow\": true}"' 2>/dev/null &
     engine_flags --authorization-plugin allow
-    prints "authorization plugins" fails swarmctl migrate plan
-    says "authorization plugins (allow)" fails swarmd-pair enable
-    says "not paired" fails swarmd-pair status
+    wait_output --partial "authorization plugins" fails swarmctl migrate plan
+    assert_output --partial "authorization plugins (allow)" fails swarmd-pair enable
+    assert_output --partial "not paired" fails swarmd-pair status
 
     step "during a migration, the advice fits an Engine manager"
     token=$(docker swarm join-token -q manager)
     echo 'allow-engine-managers = true' >$config
-    says "swarmctl migrate" swarmd-pair enable --force
+    assert_output --partial "swarmctl migrate" swarmd-pair enable --force
     docker swarm join --token "$token" --listen-addr 0.0.0.0:2378 192.0.2.1 >/dev/null
-    prints "2 of 2 reachable" swarmctl cluster status
-    prints "plugins of its Engine: allow" fails swarmctl doctor
+    wait_output --partial "2 of 2 reachable" swarmctl cluster status
+    wait_output --partial "plugins of its Engine: allow" fails swarmctl doctor
     [ "$(fails swarmctl doctor | grep -cE 'WARNING|CRITICAL')" = 1 ]
 }
 
@@ -385,12 +379,12 @@ old_pair() {
     mounted=$(socket_of web)
 
     install
-    prints 1/1 docker -H "$mounted" service ls
-    says "Already paired" swarmd-pair enable
+    wait_output --partial 1/1 docker -H "$mounted" service ls
+    assert_output --partial "Already paired" swarmd-pair enable
     start_streams
     systemctl restart swarmd
     finish_streams
-    prints 1/1 docker -H "$mounted" service ls
+    wait_output --partial 1/1 docker -H "$mounted" service ls
 }
 
 "$1"
