@@ -14,7 +14,11 @@ source scripts/lib/recipes.sh
 
 retry_seconds=180
 suite=${SWARM_COMPAT_SUITE:-trixie}
-root=$cache/systemd-$suite
+host_packages=systemd-sysv,dbus,docker.io,busybox-static,curl,iproute2,procps,ufw
+[ "$suite" = bookworm ] || host_packages+=,docker-cli
+# The checksum keeps a cached root from being used after that list has changed.
+root=$cache/systemd-$suite-$(cksum <<<$host_packages | cut -d ' ' -f 1)
+
 binaries=$(realpath -m "${CARGO_TARGET_DIR:-target}/${PROFILE:-debug}")
 work=$(mktemp -d -t swarm-machines.XXXXXX)
 dist=${SWARM_DIST:-$work/dist}
@@ -41,15 +45,17 @@ on() {
         env -i HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin "${@:2}"
 }
 
-install_debian() {
+# Creates the root that all hosts share, unless it is cached. Other scripts wait until it is complete.
+install_debian() (
+    flock 9
+    [ ! -d "$root" ] || return 0
+
     echo "installing Debian $suite"
-    local packages=systemd-sysv,dbus,docker.io,busybox-static,curl,iproute2,procps
-    [ "$suite" = bookworm ] || packages+=,docker-cli
     rm -rf "$root.partial"
-    unshare --mount debootstrap --variant=minbase --include=$packages "$suite" "$root.partial" \
+    unshare --mount debootstrap --variant=minbase --include=$host_packages "$suite" "$root.partial" \
         >/dev/null
     mv "$root.partial" "$root"
-}
+) 9>"$root.lock"
 
 # Builds a package with the files of the real one, and the libraries that debug binaries need.
 package_debug_binaries() {
@@ -173,7 +179,7 @@ recipe() {
         { cat "$work/out" >&2; return 1; }
 }
 
-[ -d "$root" ] || install_debian
+install_debian
 [ -n "${SWARM_DIST:-}" ] || package_debug_binaries
 unshare --net sh -ec 'ip link add lan up type bridge; exec sleep infinity' &
 switch=$!
