@@ -16,7 +16,7 @@ TARBALL = swarmd-$(VERSION)-linux-$(ARCH)
 # Each toolchain has its own target directory. In a shared one, they would replace each other's
 # build scripts, and so rebuild everything at each run.
 dist:
-	@scripts/deps dist
+	@scripts/deps dist $(ARCHES)
 	rm -rf dist
 	set -e; for arch in $(ARCHES); do \
 		CARGO_TARGET_DIR=$(TARGET_DIR)/dist-$$arch \

@@ -10,14 +10,20 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
+    # `make test-dist` tests packages that were built on this system.
+    container: buildpack-deps:bookworm
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: Check that the tag names the version in Cargo.toml
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: make dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: dist
           path: dist/
@@ -33,7 +39,7 @@ jobs:
       contents: write
       id-token: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: dist
           path: dist
@@ -42,8 +48,12 @@ jobs:
         if: ${{ !github.event.repository.private }}
         with:
           subject-checksums: dist/SHA256SUMS
-      - uses: softprops/action-gh-release@v2
-        with:
-          draft: true
-          files: dist/*
-          fail_on_unmatched_files: true
+      - name: Create a draft release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          # This job has no checkout from which gh could learn the repository.
+          GH_REPO: ${{ github.repository }}
+        run: |
+          changelog=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md
+          gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag \
+            --title "$GITHUB_REF_NAME" --notes "See the [changelog]($changelog)."

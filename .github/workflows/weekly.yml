@@ -1,8 +1,8 @@
-name: Nightly
+name: Weekly
 
 on:
   schedule:
-    - cron: "17 2 * * *"
+    - cron: "17 2 * * 1"
   workflow_dispatch:
 
 permissions:
@@ -19,16 +19,18 @@ jobs:
     # The tests start Docker Engines as root on Debian.
     container:
       image: buildpack-deps:bookworm
-      options: --privileged --cgroupns=host --init
+      # Test nodes keep their state in /dev/shm only while it has 4 GiB free.
+      options: --privileged --cgroupns=host --init --shm-size=8g
+      volumes:
+        - /lib/modules:/lib/modules:ro
+        # The tests need a real file system here, and the container's own is an overlay.
+        - /tmp
+        - /var/tmp
     env:
       SWARM_TEST_REQUIRE_ALL: 1
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: dtolnay/rust-toolchain@master
-        with:
-          toolchain: "1.95"
-          components: clippy, rustfmt
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/setup
       - run: make ${{ matrix.target }}
