@@ -252,24 +252,8 @@ reference: deps
 book:
 	@scripts/book $(TARGET_DIR)/book
 
-# A clean build must finish in ten minutes, offline and with an unusable protoc. It must not compile
-# the dev-dependencies, and the tests must reuse its library. A second clone that shares its target
-# directory must compile only this package.
 check-build: deps
-	$(CARGO) fetch --locked --quiet
-	@set -e; work=$$(mktemp -d); trap 'rm -rf "$$work"' EXIT; \
-	printf '#!/bin/sh\necho libprotoc 0.0; exit 1\n' >"$$work/protoc"; chmod +x "$$work/protoc"; \
-	export PATH="$$work:$$PATH" CARGO_TARGET_DIR="$$work/target" CARGO_TERM_COLOR=never; \
-	offline=$$(unshare --net echo unshare --net 2>/dev/null || true); \
-	$$offline timeout --verbose 10m $(DEMO_BUILD) --offline --quiet; \
-	expect_builds() { [ "$$(find "$$work/target" -name "lib$$2-*.rlib" | wc -l)" = $$1 ] || \
-		{ echo "expected $$1 builds of $$2"; exit 1; }; }; \
-	expect_builds 0 proptest; \
-	$(CARGO) test $(DEV) --quiet --no-run --test wire; \
-	expect_builds 1 swarm_manager; \
-	git clone --quiet . "$$work/clone"; cd "$$work/clone"; \
-	$(DEMO_BUILD) 2>"$$work/log" || { cat "$$work/log"; exit 1; }; \
-	! grep Compiling "$$work/log" | grep -v 'Compiling swarm-manager'
+	scripts/check-build $(DEMO_BUILD)
 
 release: deps
 	$(CARGO) build --locked $(RELEASE) $(if $(FEATURES),--features $(FEATURES))
