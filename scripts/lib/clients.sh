@@ -8,13 +8,17 @@ mkdir -p "$cache"
 # conda_create DIRECTORY PACKAGE=VERSION...: installs conda-forge packages into $cache/DIRECTORY.
 conda_create() {
     [ ! -d "$cache/$1/bin" ] || return 0
+
     if ! command -v micromamba >/dev/null; then
         echo "$0: installing ${*:2} from conda-forge needs micromamba on PATH; see" \
             "https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html" >&2
         exit 1
     fi
+
     micromamba create --quiet --yes --prefix "$cache/$1" --override-channels \
         --channel conda-forge "${@:2}" && return
+
+    # The next run would take a partial installation for a complete one.
     echo "$0: micromamba cannot install ${*:2} from conda-forge" >&2
     rm -rf "${cache:?}/$1"
     exit 1

@@ -22,8 +22,11 @@ root=$cache/systemd-$suite-$(cksum <<<$host_packages | cut -d ' ' -f 1)
 binaries=$(realpath -m "${CARGO_TARGET_DIR:-target}/${PROFILE:-debug}")
 work=$(mktemp -d -t swarm-machines.XXXXXX)
 dist=${SWARM_DIST:-$work/dist}
+
+# By host: the PIDs of systemd-nspawn and of the systemd inside it.
 declare -A nspawn init
 
+# Removes all hosts. After a failure, first prints the end of each journal.
 cleanup() {
     local status=$? host
     set +e
@@ -31,6 +34,7 @@ cleanup() {
         [ "$status" = 0 ] || on "$host" journalctl -n 15 --no-pager | cut -c -250 >&2
         power_off "$host"
     done
+
     jobs -p | xargs -r kill 2>/dev/null
     wait 2>/dev/null
     rm -rf "$work"
@@ -61,16 +65,20 @@ install_debian() (
 package_debug_binaries() {
     local deb=$work/deb program library
     mkdir -p "$dist" "$deb"/{DEBIAN,etc/swarmd,usr/{bin,lib/systemd/system,share/swarmd}}
+
+    # Debug binaries are large, so `boot` mounts them at /build, and the package has only links.
     for program in swarmd swarmctl swarm-db; do
         ln -s "/build/$program" "$deb/usr/bin"
     done
     for library in $(ldd "$binaries/swarmd" | grep -o '/lib/[^ ]*'); do
         [ -e "$root$library" ] || cp -L "$library" "$deb/usr/lib"
     done
+
     cp packaging/swarmd-pair "$deb/usr/bin"
     cp packaging/systemd/* "$deb/usr/lib/systemd/system"
     cp -r packaging/{pairing,monitoring} "$deb/usr/share/swarmd"
     cp packaging/swarmd.toml "$deb/etc/swarmd"
+
     install packaging/scripts/* "$deb/DEBIAN"
     echo /etc/swarmd/swarmd.toml >"$deb/DEBIAN/conffiles"
     printf '%s\n' 'Package: swarmd' 'Version: 0' 'Architecture: all' 'Maintainer: none' \
@@ -90,6 +98,9 @@ boot() {
     cgroup=$(cgroup_of "$1")
     mkdir "$cgroup"
     [ -n "${SWARM_DIST:-}" ] || flags=(--bind-ro "$binaries:/build")
+
+    # This machine need not run systemd, so we give systemd-nspawn a control group and a /run. The
+    # host's disk is an overlay on the shared root.
     # The nested Engine needs these privileges, and a data directory that is not on an overlay.
     SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network \
         unshare --mount sh -ec 'echo $$ >"$1/cgroup.procs"
@@ -101,12 +112,17 @@ boot() {
         --capability=CAP_BPF --system-call-filter='@keyring bpf' --bind-ro "$dist:/dist" \
         --bind "$disk/docker:/var/lib/docker" "${flags[@]}" >"$disk/log" 2>&1 &
     nspawn[$1]=$!
+
+    # `on` enters a host through the namespaces of its systemd.
     retry pgrep --parent $! --exact systemd || { cat "$disk/log" >&2; false; }
     init[$1]=$(pgrep --parent $! --exact systemd)
+
     nsenter --net --target "$switch" ip link add "host$1" up master lan type veth \
         peer name eth0 netns "${init[$1]}"
     on "$1" ip addr add "${2:-192.0.2.$1}/24" dev eth0
     on "$1" ip link set eth0 up
+
+    # A host with a failed unit is "degraded", but has finished booting too.
     wait_output --partial running on "$1" sh -c 'systemctl is-system-running --wait | sed s/degraded/running/'
 }
 
@@ -119,13 +135,16 @@ power_off() {
 
 # reboot N: shuts a host down in order, and boots it.
 reboot() {
+    # This signal asks systemd to power off.
     kill -RTMIN+4 "${init[$1]}"
     wait_until_off "$1"
+
     # The kernel removes the link of a dead namespace only after a while.
     nsenter --net --target "$switch" ip link del "host$1" 2>/dev/null || true
     boot "$1"
 }
 
+# wait_until_off N: waits until a host has stopped, and removes its control groups for the next boot.
 wait_until_off() {
     wait "${nspawn[$1]}" || true
     unset "init[$1]"
@@ -181,6 +200,8 @@ recipe() {
 
 install_debian
 [ -n "${SWARM_DIST:-}" ] || package_debug_binaries
+
+# The bridge has a namespace too, so that this machine's firewall does not see the hosts' traffic.
 unshare --net sh -ec 'ip link add lan up type bridge; exec sleep infinity' &
 switch=$!
 wait_output --partial lan nsenter --net --target $switch ip link show lan

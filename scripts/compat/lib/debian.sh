@@ -11,11 +11,14 @@ unpack() (
     rm -rf "$dir.partial"
     mkdir -p "$dir.partial"
     cd "$dir.partial" || exit
+
+    # apt's own user may be unable to reach the cache, as when that is in root's home.
     apt-get -qq -o APT::Sandbox::User=root download "$@"
     for package in *.deb; do
         dpkg-deb -x "$package" .
         rm "$package"
     done
+
     mv "$dir.partial" "$dir"
 )
 
@@ -29,6 +32,8 @@ use_newer_engine() {
         local mirror keyring=/usr/share/keyrings/debian-archive-keyring.gpg
         apt-get -qq update
         mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+
+        # apt gets its own sources and state, so that this machine is never upgraded to that release.
         mkdir -p "$apt/lists/partial" "$apt/none"
         echo "deb [signed-by=$keyring target=Packages] $mirror $suite main" >"$apt/list"
         local options=(
@@ -36,10 +41,13 @@ use_newer_engine() {
             -o "Dir::State::Lists=$apt/lists" -o Dir::State::status=/dev/null
             -o "Dir::Cache=$apt" -o APT::Sandbox::User=root
         )
+
         apt-get -qq "${options[@]}" update
         unpack "$root" "${options[@]}" docker.io containerd docker-cli
         rm -rf "$apt"
     fi
+
+    # The Engine tests expect all programs in one directory.
     engine_dir=$root/usr/bin
     ln -sf "$root"/usr/sbin/* "$engine_dir"
     PATH=$engine_dir:$PATH
