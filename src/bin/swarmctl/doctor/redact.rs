@@ -109,8 +109,9 @@ pub fn flags(command_line: &str) -> String {
     text
 }
 
-/// Returns the events of `swarmd` from the level `info` up, the places of panics, and the exits
-/// that systemd has noted. Other lines, such as the output of a backup command, are dropped.
+/// Returns the events of `swarmd` from the level `info` up, the leader's decisions, the places of
+/// panics, and the exits that systemd has noted. Other lines, such as the output of a backup
+/// command, are dropped.
 pub fn log(journal: &str) -> String {
     let lines = journal.lines().filter_map(|line| {
         let is_panic = line.starts_with("thread '") && line.contains(" panicked at ");
@@ -130,6 +131,11 @@ fn event(line: &str) -> Option<String> {
     let level = words.next()?;
     let target = words.next()?;
     time.parse::<jiff::Timestamp>().ok()?;
+
+    // The leader's decisions hold only names and IDs.
+    if target == "decision:" {
+        return Some(line.to_owned());
+    }
 
     let is_ours = ["swarm", "raft", "audit:"]
         .iter()

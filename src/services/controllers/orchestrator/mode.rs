@@ -14,7 +14,7 @@ use super::wakeups::{AT_ONCE, DueTask};
 use crate::api::task;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
-use crate::services::model::slot::Wake;
+use crate::services::model::slot::{WaitLog, Wake};
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{TaskFactory, has_lost_node, needs_restart};
 use crate::storage::{Action, Batch, By, Store, StoreError};
@@ -107,6 +107,7 @@ pub(crate) struct Pass<M> {
     /// replacement.
     pub restarts: Vec<String>,
     pub history: RestartHistory,
+    pub wait_log: WaitLog,
     pub mode: M,
     /// Input: the steps of rolling updates that are due.
     pub update_steps: Vec<PlannedStep>,

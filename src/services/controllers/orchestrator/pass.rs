@@ -186,6 +186,9 @@ async fn advance_slots<M: ServiceMode>(
         input.settled_id = due.has_settled.then_some(&due.id);
         input.readiness = Some(&readiness);
         let mut outcome = slot::advance(tx, &slot, &input)?;
+        if let Some(wait) = outcome.waits.iter().find(|wait| wait.task_id == task.id) {
+            pass.wait_log.record(&task, wait.cause.as_ref());
+        }
 
         // A task that is alone in its slot needs no further step after its start or stop.
         outcome.is_changed &= slot.runnable().count() > 1 || TaskFacts::is_deferred(&task);

@@ -26,7 +26,7 @@ use crate::services::leader::scan::{TaskLoader, load_alone};
 use crate::services::model::cluster::{DEFAULT_CLUSTER, default_cluster};
 use crate::services::model::facts::{Order, StopKind, Succession, TaskFacts, Trigger, was_evicted};
 use crate::services::model::rollout::fallback;
-use crate::services::model::slot::Wake;
+use crate::services::model::slot::{WaitLog, Wake};
 use crate::services::model::tasks::failures::{has_succeeded, seems_finished};
 use crate::services::model::tasks::history::RestartHistory;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory, needs_restart};
@@ -55,6 +55,7 @@ pub(crate) struct Orchestrator<M> {
     /// The restart counts. Like `mode`, they are moved into each round of reconciliation, and are
     /// empty until it returns them.
     history: RestartHistory,
+    wait_log: WaitLog,
     mode: M,
     updates: Updates,
     status_checks: StatusChecks,
@@ -228,6 +229,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             waits: Vec::new(),
             restarts: Vec::new(),
             history: std::mem::take(&mut self.history),
+            wait_log: std::mem::take(&mut self.wait_log),
             mode: std::mem::take(&mut self.mode),
             update_steps: self.updates.plan(now),
             update_results: UpdateResults::default(),
@@ -247,6 +249,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
 
     fn settle(&mut self, mut pass: Pass<M>, now: Now) {
         self.history = pass.history;
+        self.wait_log = pass.wait_log;
         self.mode = pass.mode;
 
         self.pending.tasks.extend(pass.restarts);

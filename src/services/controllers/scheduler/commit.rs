@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost_types::Timestamp;
+use tracing::debug;
 
+use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, PENDING, READY, SHUTDOWN};
 use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachment};
 use crate::services::leader::reconcile::update_in_batches;
@@ -158,7 +160,16 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             );
         }
         DecisionKind::KeepPending { node_id, reason } => {
-            edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
+            let edited = edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
+            if let Some(task) = edited {
+                debug!(
+                    target: "decision",
+                    slot = short_task_name(&task),
+                    task = task.id,
+                    reason,
+                    "task stays pending"
+                );
+            }
         }
         DecisionKind::StopPredecessor {
             drained_id: Some(node_id),
@@ -212,6 +223,14 @@ fn place(
     {
         claims::reserve(tx, &placement.volumes, &node)?;
         owners::assign(tx, id, &placement.volumes)?;
+        debug!(
+            target: "decision",
+            slot = short_task_name(&task),
+            task = id,
+            node = node_display_name(&node),
+            in_place_of,
+            "placing a task"
+        );
 
         // Start a replacement in this transaction if possible. The orchestrator would do so a
         // moment later, but an Engine pauses for a second if a task changes while it is being

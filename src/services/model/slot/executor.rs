@@ -6,12 +6,15 @@
 
 use std::sync::Arc;
 
+use tracing::debug;
+
+use super::log::{log_change, log_task_change};
 use super::next::next;
 use super::{Change, Input, Slot, Step, Waiting};
 use crate::api::task::{self, COMPLETE, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::Task;
-use crate::services::model::facts::{Origin, StopReason, TaskFacts};
+use crate::services::model::facts::{Origin, StopKind, StopReason, TaskFacts};
 use crate::services::model::rollout::status::{StatusChange, note_early_stop};
 use crate::services::model::rollout::write_status;
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
@@ -44,6 +47,7 @@ pub(crate) fn advance(tx: &mut Tx, slot: &Slot, input: &Input) -> Result<Outcome
         Step::Wait(waits) => outcome.waits = waits,
         Step::Change(changes) => {
             for change in changes {
+                log_change(&change);
                 apply(tx, slot, change, input, &mut outcome)?;
             }
         }
@@ -175,6 +179,7 @@ pub(crate) fn stop_task(tx: &mut Tx, id: &str, cause: StopCause) -> Result<(), S
     if let Some(task) = tx.get::<Task>(id)?
         && task.desired_state < desired
     {
+        log_task_change(&task, "stop", Some(StopKind::from(&reason)));
         edit(tx, &task, |task| {
             stop(task, desired, &reason);
             if is_restored && task.job_iteration.is_none() {
@@ -213,6 +218,8 @@ fn edit<R>(
     let verdict = before_edit(tx, old, &new)?;
     if verdict == Verdict::Proceed {
         tx.update_guarded(new, Executor(()))?;
+    } else {
+        debug!(target: "decision", task = old.id, "the volume rules refuse the start");
     }
     Ok(verdict)
 }

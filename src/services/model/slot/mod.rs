@@ -99,6 +99,7 @@
 //! call [`stop_task`] for the tasks that are left without a purpose.
 
 mod executor;
+mod log;
 mod next;
 mod predecessors;
 mod replace;
@@ -112,6 +113,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
+use strum_macros::IntoStaticStr;
 
 use super::facts::{StopReason, Succession, TaskFacts};
 use super::rollout::dependencies::Readiness;
@@ -123,6 +125,7 @@ use crate::api::task::{self, READY};
 use crate::api::types::{PortConfig, Service, Task};
 use crate::storage::{Source, StoreError};
 pub(crate) use executor::{StopCause, advance, advance_task, start_attachment, stop_task};
+pub(crate) use log::WaitLog;
 pub(crate) use next::next;
 pub(crate) use replace::{Replacement, is_outdated};
 
@@ -313,7 +316,8 @@ impl Step {
 }
 
 /// One write to a task or its service that reconciling a replica calls for.
-#[derive(Debug)]
+#[derive(Debug, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Change {
     Create(Box<Task>),
     /// Let a task that was kept from allocation and scheduling get an address and a node.

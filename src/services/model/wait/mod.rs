@@ -95,7 +95,8 @@ impl Stage {
 }
 
 /// The reason why a task waits.
-#[derive(Debug)]
+#[derive(Debug, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Cause {
     /// The allocator has not processed the task yet.
     Allocator,
