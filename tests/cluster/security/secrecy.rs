@@ -18,6 +18,13 @@ fn sh(node: &Swarmd, script: &str) -> String {
     stdout(output.unwrap()).expect(script)
 }
 
+/// Returns a bundle of `node`, whose `journalctl` must print the file `journal`.
+fn write_bundle(node: &mut Swarmd) -> String {
+    let log = node.read_log().join("\n") + "\n";
+    std::fs::write(node.dir.path().join("journal"), log).unwrap();
+    sh(node, "swarmctl doctor --bundle out; cat out; rm out")
+}
+
 #[test]
 fn bundle_needs_no_quorum_and_contains_no_secret() {
     let first = Swarmd::start(&[
@@ -55,9 +62,7 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         has_both.then_some(()).ok_or(text)
     });
     let check_bundle = |node: &mut Swarmd, expected: &[&str]| {
-        let log = node.read_log().join("\n") + "\n";
-        std::fs::write(node.dir.path().join("journal"), log).unwrap();
-        let bundle = sh(node, "swarmctl doctor --bundle out; cat out; rm out");
+        let bundle = write_bundle(node);
         for secret in keys.lines().chain(["needle", "PRIVATE KEY"]) {
             assert_eq!(bundle.lines().find(|line| line.contains(secret)), None);
         }
@@ -95,6 +100,49 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         ],
     );
     check_bundle(second, &["cannot reach the manager"]);
+}
+
+#[test]
+fn bundle_explains_stuck_updates_without_their_secrets() {
+    let mut node = Swarmd::start(&["--executor=process", "--log-level=debug"]);
+
+    // Each update is stuck for another reason. Two of them have errors that quote a command.
+    sh(
+        &node,
+        r#"for name in misplaced dependent crashing migrating; do
+            swarmctl service create --name $name --update-monitor 1s --env KEY=needle-env host sleep 1000
+        done
+        swarmctl service update -d misplaced --constraint-add node.labels.disk==ssd
+        swarmctl service update -d dependent --force --label-add swarmmanager.after=database
+        swarmctl service update -d crashing --args /needle-argument
+        swarmctl service update -d migrating --force \
+            --label-add swarmmanager.release-command=/needle-release
+        printf '#!/bin/sh\ncat journal' >journalctl; chmod +x journalctl"#,
+    );
+
+    let explanations = [
+        "node.labels.disk",
+        "database",
+        "paused; last exit: crashing.1",
+        "paused; the release command has not succeeded",
+    ];
+    let decisions = [
+        r#"changing a slot slot="crashing.1""#,
+        r#"placing a task slot="crashing.1""#,
+        r#"task stays pending slot="misplaced.1""#,
+        r#"reason="dependency: "#,
+    ];
+    let bundle = wait_for("the bundle has all four causes", TIMEOUT, || {
+        let bundle = write_bundle(&mut node);
+        let (_, rest) = bundle.split_once("== Unfinished updates").unwrap();
+        let (updates, log) = rest.split_once("== Log").unwrap();
+        let is_complete = explanations.iter().all(|text| updates.contains(text))
+            && decisions.iter().all(|text| log.contains(text));
+        is_complete.then(|| bundle.clone()).ok_or(rest.to_owned())
+    });
+
+    assert_eq!(bundle.lines().find(|line| line.contains("needle")), None);
+    assert_eq!(bundle.matches(r#"reason="dependency: "#).count(), 1);
 }
 
 #[test]

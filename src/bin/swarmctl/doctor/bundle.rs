@@ -19,10 +19,13 @@ use super::redact;
 use crate::context::RESPONSE_BYTES_MAX;
 use crate::errors::error_line;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
-use swarm_manager::api::admin::{DescribeRequest, DiagnoseRequest};
+use swarm_manager::api::admin::orchestration_client::OrchestrationClient;
+use swarm_manager::api::admin::{DescribeRequest, DiagnoseRequest, ExplainUpdatesRequest};
+use swarm_manager::api::time;
 use swarm_manager::api::types::ListClustersRequest;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::cli::connect::control_socket;
+use swarm_manager::cli::explain;
 use swarm_manager::cli::output::message_json;
 
 const SECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -48,9 +51,10 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         section("Cluster settings", cluster_settings(socket)),
         section("Status", status(socket)),
         section("Findings and metrics", diagnosis(socket)),
+        section("Unfinished updates", unfinished_updates(socket)),
         section("Log", async { Ok(redact::log(&output_of(JOURNAL).await?)) }),
     );
-    let text = redact::tokens(&<[String; 8]>::from(sections).join("\n"))?;
+    let text = redact::tokens(&<[String; 9]>::from(sections).join("\n"))?;
 
     // A partial file, as on a full disk, would be in the way of the next attempt.
     file.write_all(text.as_bytes())
@@ -124,6 +128,28 @@ async fn status(socket: &Path) -> Result<String> {
     let mut client = MonitoringClient::new(control_socket(socket).await?);
     let facts = client.describe(DescribeRequest {}).await?.into_inner();
     Ok(format!("{:#}", message_json(&facts)?))
+}
+
+/// Returns the explanation of each unfinished update, which the leader has redacted.
+async fn unfinished_updates(socket: &Path) -> Result<String> {
+    let client = OrchestrationClient::new(control_socket(socket).await?);
+    let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let response = client.explain_updates(ExplainUpdatesRequest {}).await?;
+    let response = response.into_inner();
+    if response.services.is_empty() {
+        return Ok("None".to_owned());
+    }
+
+    let now = time::now();
+    let mut text = String::new();
+    for service in &response.services {
+        text += &explain::service(service, &now);
+        text.push('\n');
+    }
+    if response.omitted > 0 {
+        text += &format!("{} older updates are unfinished too.", response.omitted);
+    }
+    Ok(text)
 }
 
 async fn diagnosis(socket: &Path) -> Result<String> {

@@ -123,17 +123,16 @@ pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
         && !status.err.is_empty()
         && !is_note
     {
-        let error = &mut status.err;
-        if error.starts_with(EXIT_ERROR)
-            && let Some(end) = error.find(')')
-        {
-            error.truncate(end + 1);
-        } else if error.starts_with(IMAGE_ERROR) {
-            error.truncate(IMAGE_ERROR.len());
-        } else {
-            placeholder.clone_into(error);
-        }
+        status.err = public_part(&status.err).unwrap_or(placeholder).to_owned();
     }
+}
+
+/// Returns the beginning of a node's error, if it is known to quote nothing from the task's spec.
+pub(crate) fn public_part(error: &str) -> Option<&str> {
+    if error.starts_with(EXIT_ERROR) {
+        return error.find(')').map(|end| &error[..=end]);
+    }
+    error.starts_with(IMAGE_ERROR).then_some(IMAGE_ERROR)
 }
 
 /// Returns true if the task [`seems_finished`], and is known to be a one-off command or a job.

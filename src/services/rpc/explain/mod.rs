@@ -6,6 +6,7 @@
 //! requests and the length of each list in a response are limited.
 
 mod convergence;
+mod quoting;
 mod rebalance;
 mod service;
 mod task;
@@ -20,8 +21,8 @@ use super::control::{ControlError, ControlResult, fetch, required};
 use crate::api::admin::orchestration_server::{Orchestration, OrchestrationServer};
 use crate::api::admin::{
     ExplainServiceRequest, ExplainServiceResponse, ExplainTaskRequest, ExplainTaskResponse,
-    GetProgressRequest, ListUpdatesRequest, ListUpdatesResponse, RebalanceRequest,
-    RebalanceResponse, ServiceProgress,
+    ExplainUpdatesRequest, ExplainUpdatesResponse, GetProgressRequest, ListUpdatesRequest,
+    ListUpdatesResponse, RebalanceRequest, RebalanceResponse, ServiceProgress,
 };
 use crate::api::types::{Service, Task};
 use crate::services::controllers::scheduler::SchedulerView;
@@ -34,6 +35,7 @@ use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::wait::Waits;
 use crate::services::model::workload::monitor_period;
 use crate::storage::{ProposeError, ReadTx, Store, StoreError};
+use quoting::Quoting;
 
 const CONCURRENT_REQUESTS_MAX: usize = 2;
 
@@ -127,7 +129,7 @@ impl Orchestration for Explainer {
     ) -> Result<Response<ExplainTaskResponse>, Status> {
         let response = self.run_with_context(move |context| {
             let task = fetch::<Task>(context.view, required(&request.get_ref().task_id)?)?;
-            let explanation = Some(task::explain(context, &Arc::new(task))?);
+            let explanation = Some(task::explain(context, &Arc::new(task), Quoting::Full)?);
             Ok(ExplainTaskResponse { explanation })
         });
         Ok(Response::new(response.await?))
@@ -139,8 +141,16 @@ impl Orchestration for Explainer {
     ) -> Result<Response<ExplainServiceResponse>, Status> {
         let response = self.run_with_context(move |context| {
             let id = required(&request.get_ref().service_id)?;
-            service::explain(context, &fetch::<Service>(context.view, id)?)
+            service::explain(context, &fetch::<Service>(context.view, id)?, Quoting::Full)
         });
+        Ok(Response::new(response.await?))
+    }
+
+    async fn explain_updates(
+        &self,
+        _request: Request<ExplainUpdatesRequest>,
+    ) -> Result<Response<ExplainUpdatesResponse>, Status> {
+        let response = self.run_with_context(service::explain_updates);
         Ok(Response::new(response.await?))
     }
 

@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 
 use super::ExplainContext;
+use super::quoting::Quoting;
 use super::task::explain as explain_task;
-use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
+use crate::api::admin::{ExplainServiceResponse, ExplainUpdatesResponse, WaitingTasks};
 use crate::api::naming::short_task_name;
 use crate::api::task;
 use crate::api::types::{Service, Task};
@@ -13,20 +14,52 @@ use crate::services::model::remedy::TaskRemedy;
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::revoked::{removed_network, revoked_secret};
 use crate::services::model::rollout::status::{show_if_stopped, state_name};
-use crate::services::model::rollout::{dependencies, describe_skipped_nodes, is_paused};
+use crate::services::model::rollout::{
+    dependencies, describe_skipped_nodes, has_unfinished_update, is_paused,
+};
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
-use crate::services::model::workload::{Workload, phase_message};
+use crate::services::model::workload::Workload;
 use crate::services::rpc::control::ControlResult;
+use crate::storage::By;
 
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
 const GROUPS_MAX: usize = 10;
+/// Maximum number of unfinished updates to explain in one response.
+const UPDATES_MAX: usize = 50;
+
+/// Explains each unfinished update, newest first, without the errors that may quote a spec.
+pub(super) fn explain_updates(
+    context: &ExplainContext<'_>,
+) -> ControlResult<ExplainUpdatesResponse> {
+    let mut services = Vec::new();
+    context.view.each::<Service>(By::All, |service| {
+        if has_unfinished_update(service) {
+            services.push(service.clone());
+        }
+    })?;
+    services.sort_by_key(|service| {
+        let started_at = service.update_status().started_at.unwrap_or_default();
+        Reverse(started_at.seconds)
+    });
+
+    let mut response = ExplainUpdatesResponse {
+        services: Vec::new(),
+        omitted: services.len().saturating_sub(UPDATES_MAX) as u64,
+    };
+    for service in services.iter().take(UPDATES_MAX) {
+        let explanation = explain(context, service, Quoting::Redacted)?;
+        response.services.push(explanation);
+    }
+    Ok(response)
+}
 
 /// Explains why a service does not run all its replicas, with one example per group of waiting
 /// tasks.
 pub(super) fn explain(
     context: &ExplainContext<'_>,
     service: &Service,
+    quoting: Quoting,
 ) -> ControlResult<ExplainServiceResponse> {
     let mut shown = service.clone();
     show_if_stopped(&mut shown);
@@ -41,7 +74,7 @@ pub(super) fn explain(
         desired: progress.desired,
         running: progress.running,
         update_state: state_name(service).unwrap_or_default().to_owned(),
-        update_message: phase_message(service).to_owned(),
+        update_message: quoting.update_message(service, scan.last_exit.as_deref()),
         unfilled,
         ..ExplainServiceResponse::default()
     };
@@ -62,7 +95,7 @@ pub(super) fn explain(
                 &format!(", because the earlier revision needs the removed network {id}");
         }
     } else if unfilled > 0 {
-        explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref());
+        explanation.unfilled_reason = unfilled_reason(scan.ended.as_deref(), quoting);
     }
 
     // Explain one task of each of the largest groups, and only count the rest.
@@ -72,7 +105,7 @@ pub(super) fn explain(
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
         explanation.waiting.push(WaitingTasks {
             tasks,
-            example: Some(explain_task(context, &example)?),
+            example: Some(explain_task(context, &example, quoting)?),
         });
     }
 
@@ -80,9 +113,10 @@ pub(super) fn explain(
     // command.
     explanation.summary = summary(service, &explanation, progress.completed);
     if let Some(wait) = context.waits.of_held(service)? {
+        let wait = quoting.wait(wait);
         explanation.summary += &format!("; {}", wait.describe(1));
         if !task::is_serving(&wait.task) {
-            let example = Some(explain_task(context, &wait.task)?);
+            let example = Some(explain_task(context, &wait.task, quoting)?);
             explanation.waiting.push(WaitingTasks { tasks: 1, example });
         }
     }
@@ -101,14 +135,16 @@ pub(super) fn explain(
     Ok(explanation)
 }
 
-fn unfilled_reason(ended: Option<&Task>) -> String {
+fn unfilled_reason(ended: Option<&Task>, quoting: Quoting) -> String {
     let Some(last) = ended else {
         return "their tasks are being created".to_owned();
     };
     let cause = if failures::has_succeeded(last) {
         "has completed".to_owned()
     } else if has_exited(last) {
-        Failures::up_to_and_including(last).to_string()
+        quoting
+            .failures(Failures::up_to_and_including(last))
+            .to_string()
     } else {
         "was stopped".to_owned()
     };
@@ -144,7 +180,7 @@ fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u
     let mut summary = if Workload::of(service).goal.has_tasks() {
         describe_counts(service, explanation, completed)
     } else {
-        phase_message(service).to_owned()
+        explanation.update_message.clone()
     };
 
     if is_paused(service) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::ExplainContext;
+use super::quoting::Quoting;
 use crate::api::admin::TaskExplanation;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Node, Task, TaskState};
@@ -22,6 +23,7 @@ use crate::services::rpc::control::ControlResult;
 pub(super) fn explain(
     context: &ExplainContext<'_>,
     task: &Arc<Task>,
+    quoting: Quoting,
 ) -> ControlResult<TaskExplanation> {
     let node = context.view.get::<Node>(&task.node_id)?;
     let node = node.as_deref();
@@ -35,13 +37,13 @@ pub(super) fn explain(
         since_unix_seconds: task::status_time(task).map_or(0, |time| time.seconds),
         node_id: task.node_id.clone(),
         node_name: node.map_or(String::new(), naming::node_display_name),
-        error: failures::cause(task),
+        error: quoting.error(failures::cause(task)),
         ..TaskExplanation::default()
     };
 
-    let wait = context.waits.of(task)?;
+    let wait = context.waits.of(task)?.map(|wait| quoting.wait(wait));
     match (&wait, stage) {
-        (_, Stage::Ended) => explain_ended(context, task, &mut explanation)?,
+        (_, Stage::Ended) => explain_ended(context, task, quoting, &mut explanation)?,
         (Some(wait), _) => explain_wait(context, wait, &mut explanation)?,
         (None, Stage::Stopping) => explain_stopping(task, node, &mut explanation),
         (None, _) => explanation.summary = "running".to_owned(),
@@ -60,6 +62,7 @@ pub(super) fn explain(
     // is a known one.
     let mut engine_error = (stage == Stage::Ended).then(|| explanation.error.clone());
     if let Some(failures) = Failures::of_predecessors_until_running(task) {
+        let failures = quoting.failures(failures);
         explanation.summary += &format!("; {failures}");
         let help = format!("swarmctl service logs {}", task.service_annotations().name);
         explanation.help.push(help);
@@ -114,12 +117,13 @@ fn explain_stopping(task: &Task, node: Option<&Node>, explanation: &mut TaskExpl
 fn explain_ended(
     context: &ExplainContext<'_>,
     task: &Task,
+    quoting: Quoting,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     if has_exited(task) && needs_restart(task, /* must_leave_node */ false) {
         explanation.summary = format!(
             "waiting to be restarted; {}",
-            Failures::up_to_and_including(task)
+            quoting.failures(Failures::up_to_and_including(task))
         );
         return Ok(());
     }
