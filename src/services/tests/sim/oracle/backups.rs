@@ -39,6 +39,8 @@ impl Restored {
         new_host: Option<&str>,
     ) -> Restored {
         let mut restored = Restored::default();
+
+        // Compare what the hosts were last told with what the backup knows.
         let containers = hosts.values().flat_map(|host| &host.containers);
         for task in containers.filter(|it| it.is_assigned).map(|it| &it.task) {
             restored
@@ -52,6 +54,8 @@ impl Restored {
                 restored.unknown.insert(task.id.clone());
             }
         }
+
+        // Find the volumes that were in use on the replaced host, and that the new host lacks.
         for task in facts.tasks.values() {
             restored.backed_up.insert(task.id.clone());
             if new_host == Some(task.node_id.as_str())
@@ -76,6 +80,8 @@ impl Restored {
         let mounts = volume_mounts(task.spec(), task.slot);
         let is_unconstrained = |task: &Task| task.spec().placement().constraints.is_empty();
         for (volume, writer) in &self.lost {
+            // A constraint may be the operator's pin, and a task from before the restore was placed
+            // by the lost cluster. Neither shows that this cluster has left the data.
             let has_left = share_slot(task, writer)
                 && is_unconstrained(task)
                 && is_unconstrained(writer)
@@ -100,12 +106,14 @@ impl Restored {
                 self.deployed
                     .insert(name.clone(), task.container().image.clone());
             }
+
             self.phase = match change.records::<StoredRestore>() {
                 (None, None) => continue,
                 (Some(_), None) => RestorePhase::Running,
                 (_, Some(new)) => new.record.phase(),
             };
             trace.log(format_args!("  restore {:?}", self.phase));
+
             let runs_unknown = live_containers(hosts).any(|it| self.unknown.contains(&it.task.id));
             if runs_unknown && !self.phase.is_paused() && !self.has_consent {
                 trace.violate(
@@ -121,6 +129,7 @@ impl Restored {
             if container.phase == Phase::Preparing {
                 self.judge_preparation(&container.task, trace);
             }
+
             let (id, name) = (&container.task.id, task_name(&container.task));
             let assigned = container
                 .is_assigned
@@ -142,6 +151,9 @@ impl Restored {
         if self.assigned.get(&task.id) >= Some(&RUNNING) {
             return;
         }
+
+        // A deploy during the pause is the operator's repair. The image from the backup may be too
+        // old for the data.
         let (name, image) = (task_name(task), &task.spec().container().image);
         if self
             .deployed
@@ -153,6 +165,9 @@ impl Restored {
                 format!("{name} started with {image}"),
             );
         }
+
+        // An unknown container may hold any volume or address, so no task starts beside one. A task
+        // that writes to a volume also waits for its slot, unless it starts first.
         let is_exclusive = task.job_iteration.is_none()
             && volume_mounts(task.spec(), task.slot)
                 .iter()

@@ -11,6 +11,7 @@ use crate::services::model::facts::reason_of;
 
 /// Checks that the hosts have enough other containers for a serving task to be stopped on purpose.
 pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // Docker's drain, a forced drain, scaling and evictions ignore the budget.
     let is_on_purpose = match reason_of(task) {
         Some(("update" | "rollback" | "rebalance", _)) => true,
         Some(("node-drained", _)) => facts
@@ -19,19 +20,26 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
             .is_some_and(|it| !it.force),
         _ => false,
     };
+
+    // The stop costs the group nothing if another task of the slot goes on as its member.
     let is_available = |it: &Task| has_run(it, facts, hosts) && !facts.is_lost(&it.node_id);
     let keeps_slot =
         |it: &Task| is_available(it) || (is_serving(it) && facts.created(it) < facts.created(task));
+
+    // A drained or paused node that never had a task of a global service is no member. It may be a
+    // dedicated manager.
     let is_member = |node: &Node| {
         let mut slots = facts.slots_of(&task.service_id);
         node.spec().availability() == Availability::Active
             || slots.any(|(slot, _)| slot.node_id == node.id)
     };
+
     // A drain that has found the node down does not wait, even if the node returns at that moment.
     let changed_at = facts.node_changed_at.get(&task.node_id);
     let has_just_returned = facts.was_lost(&task.node_id, facts.created(task))
         && matches!(reason_of(task), Some(("node-drained", _)))
         && changed_at.is_some_and(|at| at.elapsed() <= COMMIT_TIME_MAX);
+
     if is_on_purpose
         && !has_just_returned
         && !facts.is_lost(&task.node_id)
@@ -73,6 +81,7 @@ fn is_used_up(
     let Some(limit) = labels.get(MAX_UNAVAILABLE_LABEL) else {
         return false;
     };
+
     let nodes = facts
         .nodes
         .values()

@@ -67,12 +67,15 @@ impl Commands {
             new.update_status().state() == UpdateState::RollbackStarted
                 && old.previous_spec_version != new.previous_spec_version
         };
+
+        // A rollback returns to an earlier revision, whose command may have succeeded already.
         let position = match old {
             Some(old) if old.spec_version == new.spec_version => return,
             Some(old) if is_rollback(old) => {
                 self.positions[&key(&new.id, old.previous_spec_version)]
             }
             Some(old) if revision(old) == revision(new) => {
+                // Scaling or stopping during an incident must not repeat a migration that failed.
                 let change = ChangeKind::of(old.spec(), new.spec());
                 if is_paused(old) && matches!(change, ChangeKind::Stop | ChangeKind::Scale) {
                     self.attempted.insert(key(&new.id, new.spec_version));
@@ -137,6 +140,7 @@ impl Revision {
 
     fn judge_attempt(&mut self, task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
         let spec = self.service.spec();
+        // A command that had the service's ports would get its traffic.
         if !have_same_program(task.spec(), spec.task())
             || task.spec().container().args.first() != command(spec)
             || !task.endpoint().ports.is_empty()
@@ -144,6 +148,9 @@ impl Revision {
             let detail = format!("{} has the wrong spec", task_name(task));
             trace.violate(Rule::MigratesFirst, detail);
         }
+
+        // A command that has succeeded runs again only if the managers could not know that. An
+        // attempt on a lost node may start late, after its replacement has succeeded.
         for earlier in &self.attempts {
             if process_of(hosts, earlier).has_succeeded
                 && !is_result_lost(earlier, facts)
@@ -205,9 +212,12 @@ fn judge_stop(old: &Task, task: &Task, facts: &Facts, trace: &mut Trace) {
     let Some(owner) = facts.owner_of(task) else {
         return;
     };
+
+    // A drain or the loss of its node stops any task.
     if facts.was_disturbed(&task.node_id, facts.created(task)) {
         return;
     }
+
     let reason = reason_of(task).map_or("", |(code, _)| code);
     let detail = format!("{} was stopped: {reason}", task_name(task));
     if is_attempt(task) {
@@ -230,6 +240,8 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
         if owner_name(name).is_some_and(|owner| !facts.services.contains_key(owner)) {
             backlog.add(Rule::CleansUp, PROMPTLY, format!("{name} has no owner"));
         }
+
+        // A hold may last while the service is stopped, or after its command has failed for good.
         if !is_held(service) || is_stopped(service) || is_paused(service) {
             continue;
         }

@@ -75,6 +75,8 @@ impl Data {
             if task.job_iteration.is_some() {
                 self.judge_job(task, &mount, facts, hosts, trace);
             }
+
+            // A task that is older than the claim was placed before that row existed.
             let owner = Owner::of(task, &mount);
             if let Some(claim) = self.claims.get(&owner)
                 && mount.is_writable
@@ -91,6 +93,7 @@ impl Data {
                 );
                 trace.violate(Rule::StartsWithData, detail);
             }
+
             self.write(task, &mount, facts.created(task), facts, hosts);
         }
     }
@@ -104,13 +107,15 @@ impl Data {
         hosts: &Hosts,
         trace: &mut Trace,
     ) {
-        // A global job runs on every node, whatever it mounts.
+        // A global job runs on every node, whatever it mounts. With a pin, a hostname or the label
+        // `prefer` or `none`, the operator has allowed the job to run away from the data.
         let is_exempt = |job: &Revision| {
             is_global(&job.service) || job.pin.is_some() || job.names_host() || !job.requires_data()
         };
         if facts.revisions_of(task).iter().any(is_exempt) {
             return;
         }
+
         let created = facts.created(task);
         for (owner, claim) in &self.claims {
             let Some(service) = facts.services.get(&owner.service) else {
@@ -124,6 +129,8 @@ impl Data {
                         .iter()
                         .any(|it| it.name == mount.name && revision.is_state(it))
             };
+
+            // The scheduler can only have followed data that was there before the job's task.
             if owner.volume == mount.name
                 && claim.arrived < created
                 && facts
@@ -150,14 +157,23 @@ impl Data {
     fn may_start_on(&self, node_id: &str, owner: &Owner, facts: &Facts, hosts: &Hosts) -> bool {
         let claim = &self.claims[owner];
         let revisions = facts.revisions(&owner.service, claim.since);
-        let undoes_claim = |it: &Revision| it.undoes_pin && it.from >= claim.since;
-        if hosts[node_id].has_row(&owner.volume, &claim.row)
-            || revisions.iter().any(undoes_claim)
-            || !revisions.iter().all(Revision::requires_data)
-        {
+        if hosts[node_id].has_row(&owner.volume, &claim.row) {
             return true;
         }
-        // Acts can follow each other before any task has started.
+
+        // A failed move is taken back, and leaves the rows of its first seconds behind.
+        let undoes_claim = |it: &Revision| it.undoes_pin && it.from >= claim.since;
+        if revisions.iter().any(undoes_claim) {
+            return true;
+        }
+
+        // With `prefer` or `none`, the operator has put availability before the data.
+        if !revisions.iter().all(Revision::requires_data) {
+            return true;
+        }
+
+        // Follow the home through pins, releases and replaced nodes. These acts can follow each
+        // other before any task has started.
         let mut homes = BTreeSet::from([claim.node_id.as_str()]);
         homes.extend(
             revisions
@@ -208,6 +224,7 @@ impl Data {
             // The task has been replaced while its host was cut off.
             return;
         }
+
         let revisions = facts.revisions(&owner.service, since);
         let old = old.filter(|old| old.node_id == task.node_id);
         let since = if revisions.iter().all(|revision| revision.is_state(mount)) {
@@ -219,6 +236,7 @@ impl Data {
             self.claims.remove(&owner);
             return;
         };
+
         let claim = Claim {
             row: task.id.clone(),
             node_id: task.node_id.clone(),
@@ -280,6 +298,7 @@ impl Data {
         else {
             return;
         };
+
         let revisions = facts.revisions(name, then);
         // Scaling up and down again may retire any of the higher slots.
         let has_grown =
@@ -287,6 +306,7 @@ impl Data {
         if slots.is_subset(&before) || revisions.iter().any(has_grown) {
             return;
         }
+
         for owner in self.claims.keys().filter(|owner| owner.service == name) {
             let is_state = |revision: &Revision| {
                 let mounts = volume_mounts(revision.service.spec().task(), owner.slot);
@@ -305,6 +325,8 @@ impl Data {
                 *at >= then
                     && matches!(consent, Consent::Release { volume, .. } if *volume == owner.volume)
             };
+
+            // A slot with data may go if another slot has its rows now, or they were released.
             if before.contains(&owner.slot)
                 && !slots.contains(&owner.slot)
                 && revisions.iter().all(is_state)
@@ -323,6 +345,7 @@ impl Data {
 
 /// Returns true if a task that only prefers its data has left a node with which nothing was wrong.
 fn leaves_needlessly(task: &Task, claim: &Claim, facts: &Facts) -> bool {
+    // A port, a reservation, a constraint or another volume could rule the old node out.
     let fits_anywhere = |it: &Revision| {
         let spec = it.service.spec();
         it.affinity() == Some("prefer")
@@ -333,6 +356,8 @@ fn leaves_needlessly(task: &Task, claim: &Claim, facts: &Facts) -> bool {
             && spec.task().container().mounts.len() == 1
             && spec.task().container().mounts == task.spec().container().mounts
     };
+
+    // `prefer` also leaves a home that is down, drained or paused, or where the task keeps failing.
     let slot = facts.slot_of(task).iter();
     let failures = slot.filter(|it| has_ended(it) && it.status().state() != TaskState::Shutdown);
     let mut revisions = facts.revisions(service_name(task), claim.writer).iter();

@@ -27,6 +27,7 @@ impl Drains {
         let Some(status) = new.map(|new| new.record) else {
             return;
         };
+
         let id = status.node_id.clone();
         let state = status.state();
         trace.log(format_args!("  drain of {id} {state:?} {}", status.message));
@@ -60,14 +61,19 @@ impl Drains {
 /// Returns true if the node may yet become empty, or a successor may be on its way to a start.
 fn has_reason_to_wait(status: &DrainStatus, facts: &Facts) -> bool {
     use node_status::State::{Down, Ready};
+
+    // A down node cannot report that its tasks have stopped, so the drain must fail.
     if facts.active_on(&status.node_id).next().is_some() {
         return facts.nodes[&status.node_id].status().state() != Down;
     }
+
     let is_successor = |task: &Task| {
         let mut replicas = status.replicas.iter();
         is_wanted(task)
             && replicas.any(|it| it.service_id == task.service_id && it.slot == task.slot)
     };
+    // A successor with a scheduling error is not awaited, unless it may only need its cluster
+    // volume to be detached. Nor is a health check, which may need the drained node's database.
     let is_under_way = |task: &Task| match task.status().state() {
         TaskState::New | TaskState::Pending => {
             let mut mounts = task.spec().container().mounts.iter();
@@ -75,6 +81,8 @@ fn has_reason_to_wait(status: &DrainStatus, facts: &Facts) -> bool {
         }
         state => state < TaskState::Starting,
     };
+
+    // A node that has yet to register with a new leader may still take a successor.
     let mut nodes = facts.nodes.values();
     nodes.any(|node| !matches!(node.status().state(), Ready | Down))
         || facts

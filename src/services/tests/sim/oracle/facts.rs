@@ -314,9 +314,13 @@ impl Facts {
             .is_none_or(|node| node.status().state() == State::Down)
     }
 
+    /// Records the changes of a commit. The rules then judge each change against the state after
+    /// the whole commit.
     pub(super) fn observe(&mut self, batch: &EventBatch, trace: &mut Trace) {
         self.now = batch.index;
         for change in &batch.changes {
+            // A removed secret stays as a hidden version while a rollback could need it. For the
+            // operator it is gone all the same.
             if let AnyObject::Secret(secret) = &change.object {
                 if change.action == Action::Remove || is_hidden(&secret.spec().annotations().labels)
                 {
@@ -327,6 +331,7 @@ impl Facts {
                     self.removed_secrets.remove(&secret.id);
                 }
             }
+
             match (&change.object, change.action) {
                 (AnyObject::Node(node), Action::Remove) => {
                     self.nodes.remove(&node.id);
@@ -433,6 +438,8 @@ impl Facts {
             stop_requested_at: None,
             ended_at: None,
         });
+
+        // Keep the first time of each step.
         if is_active(task) && life.assigned == 0 {
             life.assigned = self.now;
             life.assigned_at = Some(Instant::now());
@@ -444,6 +451,7 @@ impl Facts {
             life.ended_at = Some(Instant::now());
             self.last_end_at = life.ended_at;
         }
+
         let tasks = self.slots.entry(life.slot.clone()).or_default();
         match tasks.iter_mut().rfind(|it| it.id == task.id) {
             Some(known) => *known = task.clone(),
@@ -458,10 +466,12 @@ impl Facts {
         self.node_changed_at.insert(node.id.clone(), Instant::now());
         let state = node.status().state();
         let old = self.nodes.insert(node.id.clone(), node.clone());
+
         let is_leaving = |node: &Node| {
             node.spec().availability() == Availability::Drain
                 || matches!(node.status().state(), State::Down | State::Disconnected)
         };
+        // New labels or a new description can evict tasks too, by a constraint or a reservation.
         if old.as_ref().is_none_or(|old| {
             is_leaving(old)
                 || is_leaving(node)
@@ -470,6 +480,7 @@ impl Facts {
         }) {
             self.disturbed.insert(node.id.clone(), self.now);
         }
+
         if node.spec().availability() == Availability::Pause {
             self.last_pause = self.now;
         }
@@ -480,6 +491,7 @@ impl Facts {
         } else if state == State::Ready {
             self.down_since.remove(&node.id);
         }
+
         if old.is_some_and(|old| old.status().state() != state) {
             trace.log(format_args!("  node {} {state:?}", node.id));
         }
@@ -499,11 +511,15 @@ impl Facts {
                 status.message
             ));
         }
+
+        // Only a new spec makes a revision.
         if old.as_ref().is_some_and(|old| old.spec == service.spec) {
             return;
         }
         self.edits.insert(self.now);
         let revisions = self.revisions.entry(name.clone()).or_default();
+
+        // A move to another node is taken back if its constraints are dropped before it completes.
         let undoes_pin = old.as_ref().is_some_and(|old| {
             let state = old.update_status().state();
             let is_its_pin =
@@ -512,6 +528,9 @@ impl Facts {
                 && revisions.iter().any(is_its_pin)
                 && constraints(old) != constraints(service)
         });
+
+        // A pin is an operator's change of the constraints that just one node meets. An automatic
+        // rollback is not an operator's act, and neither is a later change of the nodes.
         let pin = if old.is_some_and(|old| constraints(&old) == constraints(service)) {
             revisions.last().and_then(|last| last.pin.clone())
         } else if is_automatic_rollback(service) || constraints(service).is_empty() {
@@ -526,6 +545,7 @@ impl Facts {
                 .filter(|_| nodes.next().is_none())
                 .map(|node| node.id.clone())
         };
+
         revisions.push(Revision {
             from: self.now,
             time: Instant::now(),
@@ -667,6 +687,7 @@ pub(super) fn satisfies(node: &Node, spec: &TaskSpec) -> bool {
                 .map(String::as_str)
         }
     };
+
     spec.placement().constraints.iter().all(|constraint| {
         if let Some((key, value)) = constraint.split_once("!=") {
             return value_of(key) != Some(value);

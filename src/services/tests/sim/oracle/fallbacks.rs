@@ -24,6 +24,7 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
     if is_attempt(task) {
         return;
     }
+
     // While a spec is held, each slot keeps the one that it had.
     let is_held = facts.service_of(task).is_some_and(is_held);
     // So does each member of a clustered service, until the update reaches it.
@@ -31,12 +32,15 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
         .service_annotations()
         .labels
         .contains_key(MAX_UNAVAILABLE_LABEL);
+
     // A member that has outlasted a failing start-first successor still serves from its data, so a
     // drain takes nothing back by moving it with its own spec.
     let is_moved = |old: &Task| is_serving(old) && version(old) == version(task);
     if has_budget && facts.slot_of(task).iter().any(|old| is_moved(old)) {
         return;
     }
+
+    // A newer spec that has run may have changed the data, which the older one could then misread.
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
         !is_held
@@ -65,24 +69,29 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     };
     let previous = service.previous_spec();
     let previous_version = service.previous_spec_version.unwrap_or_default().index;
-    let tasks = facts
-        .slots_of(&service.id)
-        .flat_map(|(_, tasks)| tasks.iter());
-    let mut later = tasks.filter(|it| version(it) > previous_version);
-    let is_due = task.slot > 0
+
+    // Judge only a replica that ended by itself, and that the default policy always restarts.
+    let needs_restart = task.slot > 0
         && task.job_iteration.is_none()
         && task.spec().restart.is_none()
-        && matches!(reason_of(task), Some(("ended", _)))
-        && matches!(
-            service.update_status().state(),
-            UpdateState::Updating | UpdateState::Paused
-        )
+        && matches!(reason_of(task), Some(("ended", _)));
+
+    // An image that cannot be pulled has certainly not touched the data.
+    let tasks = facts.all_tasks_of(&service.id);
+    let mut later = tasks.filter(|it| version(it) > previous_version);
+    let state = service.update_status().state();
+    let is_update_untried = matches!(state, UpdateState::Updating | UpdateState::Paused)
         && service.spec().task().container().image == "missing"
-        && service.spec().endpoint().mode == previous.endpoint().mode
-        && task.spec == previous.task
-        && !facts.needs_removed_secret(task.spec())
-        && !loses_mount(task, service.spec().task())
         && later.all(|it| image(it) == "missing");
+
+    // The old spec cannot return if that would mix two endpoint modes, hand out a revoked secret,
+    // or write to a volume that another service may have been given since.
+    let can_return = task.spec == previous.task
+        && service.spec().endpoint().mode == previous.endpoint().mode
+        && !facts.needs_removed_secret(task.spec())
+        && !loses_mount(task, service.spec().task());
+
+    let is_due = needs_restart && is_update_untried && can_return;
     let mut slot = facts.slot_of(task).iter();
     if is_due && !slot.any(|it| is_wanted(it) && image(it) == image(task)) {
         trace.violate(

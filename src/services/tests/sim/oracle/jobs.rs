@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, live_containers};
@@ -45,6 +46,7 @@ pub(super) fn judge_run(old: &Service, job: &Service, facts: &Facts, trace: &mut
     let Some(period) = period(job).filter(|_| old.spec == job.spec) else {
         return;
     };
+
     let name = &job.spec().annotations().name;
     let is_latest = (0..=period).contains(&(time::now().seconds - served(job)));
     let is_repeated = job.job_status().last_execution == old.job_status().last_execution;
@@ -54,6 +56,7 @@ pub(super) fn judge_run(old: &Service, job: &Service, facts: &Facts, trace: &mut
             format!("{name} runs for the time {}", served(job)),
         );
     }
+
     if facts.tasks_of(job).any(is_in_progress) {
         trace.violate(
             Rule::RunsWhenAsked,
@@ -62,12 +65,15 @@ pub(super) fn judge_run(old: &Service, job: &Service, facts: &Facts, trace: &mut
     }
 }
 
+/// Checks that a run has one task for each completion, and no more at once than the job allows.
 pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
     let Some(job) = facts.service_of(task) else {
         return;
     };
     let mut violate =
         |what| trace.violate(Rule::CompletesOnce, format!("{} {what}", task_name(task)));
+
+    // The managers know nothing of a task that an operator has deleted, so they repeat it.
     let is_peer = |other: &Task| {
         other.id != task.id
             && other.job_iteration == task.job_iteration
@@ -80,6 +86,7 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
     }) {
         violate("repeats another task");
     }
+
     if let Some(Mode::ReplicatedJob(mode)) = &job.spec().mode {
         let peers = facts
             .tasks_of(job)
@@ -114,6 +121,9 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
 /// Checks that the runs of a scheduled job do not overlap.
 pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
     let is_scheduled = |it: &Revision| period(&it.service).is_some();
+
+    // No end is reported for a deleted task or from a lost node, so the next run cannot wait for
+    // it.
     for other in live_containers(hosts).map(|it| &*it.task) {
         if other.service_id == task.service_id
             && other.job_iteration != task.job_iteration
@@ -128,6 +138,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     }
 }
 
+/// Lists the tasks of earlier runs, and the idle jobs that should be running.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     for (name, job) in facts
         .services
@@ -145,6 +156,7 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 format!("{} outlives its run", task_name(task)),
             );
         }
+
         // A task that fails during its restart delay is replaced only afterwards.
         let is_unfinished = |it: &Task| is_wanted(it) && it.status().state() != TaskState::Complete;
         // A global job waits for the nodes that may be about to return.
@@ -159,26 +171,10 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
         {
             continue;
         }
-        if let Some(period) = period(job) {
-            let now = time::now().seconds;
-            let spec_age = facts.revisions(name, facts.now)[0].time.elapsed();
-            // A leader that fails just after a deploy may not have noted the schedule.
-            let is_covered = spec_age.min(facts.term_length()).as_secs() as i64 > now % period + 2
-                || facts
-                    .tasks_of(job)
-                    .any(|task| task.spec_version == job.spec_version);
-            // A time that passed before the schedule was set or resumed is not served.
-            let is_new = facts.revisions[name].windows(2).any(|it| {
-                let was_off =
-                    self::period(&it[0].service) != Some(period) || is_stopped(&it[0].service);
-                was_off && it[1].time.elapsed().as_secs() as i64 <= now % period + 2
-            });
-            // Nor is a time that the clock had passed before it was set back.
-            let is_repeated = now - now % period <= facts.clock_reached;
-            if is_covered && !is_new && !is_repeated && served(job) < now - now % period {
-                let text = format!("{name} has not run since {}", served(job));
-                backlog.add(Rule::RunsWhenAsked, PROMPTLY, text);
-            }
+
+        if has_missed_its_time(name, job, facts) {
+            let text = format!("{name} has not run since {}", served(job));
+            backlog.add(Rule::RunsWhenAsked, PROMPTLY, text);
         }
         if lacks_completion(job, facts) {
             backlog.add(
@@ -188,6 +184,34 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
             );
         }
     }
+}
+
+/// Returns true if a job has not run for its latest scheduled time, although it had to.
+fn has_missed_its_time(name: &str, job: &Service, facts: &Facts) -> bool {
+    let Some(period) = period(job) else {
+        return false;
+    };
+    let now = time::now().seconds;
+    let latest = now - now % period;
+    let is_before_latest = |age: Duration| age.as_secs() as i64 > now - latest + 2;
+
+    // A leader that fails just after a deploy may not have noted the schedule.
+    let spec_age = facts.revisions(name, facts.now)[0].time.elapsed();
+    let is_covered = is_before_latest(spec_age.min(facts.term_length()))
+        || facts
+            .tasks_of(job)
+            .any(|task| task.spec_version == job.spec_version);
+
+    // A time that passed before the schedule was set or resumed is not served.
+    let is_new = facts.revisions[name].windows(2).any(|it| {
+        let was_off = self::period(&it[0].service) != Some(period) || is_stopped(&it[0].service);
+        was_off && !is_before_latest(it[1].time.elapsed())
+    });
+
+    // Nor is a time that the clock had passed before it was set back.
+    let is_repeated = latest <= facts.clock_reached;
+
+    is_covered && !is_new && !is_repeated && served(job) < latest
 }
 
 /// Returns true if a slot of the job's last run has neither succeeded nor failed for good.
@@ -206,6 +230,7 @@ fn lacks_completion(job: &Service, facts: &Facts) -> bool {
             done.insert(slot);
         }
     }
+
     // A job has a status between its runs, and after a run has been given up.
     let is_running = job.update_status.is_none();
     if let Some(Mode::ReplicatedJob(mode)) = &job.spec().mode {
@@ -214,9 +239,12 @@ fn lacks_completion(job: &Service, facts: &Facts) -> bool {
             .annotations()
             .labels
             .contains_key(RUN_DEADLINE_LABEL);
+        // Only its deadline ends a run halfway. With no slot done, the job may not have run yet.
         let must_finish = is_running || !(has_deadline || done.is_empty());
         return must_finish && (done.len() as u64) < mode.total_completions;
     }
+
+    // A global job needs one completion on each node that can run it.
     is_running
         && facts.nodes.values().any(|node| {
             !done.iter().any(|slot| slot.node_id == node.id)

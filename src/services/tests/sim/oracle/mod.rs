@@ -100,6 +100,7 @@ impl Oracle {
                 restored.judge_commit(&batch, hosts, trace);
                 continue;
             }
+
             self.rollouts.judge(&batch, &self.facts, trace);
             self.revisions.judge(&batch, &self.facts, hosts, trace);
             self.order.judge(&batch, &self.facts, hosts, trace);
@@ -109,6 +110,7 @@ impl Oracle {
                 self.judge_change(change, hosts, trace);
                 self.replacements.judge(change, &self.facts, hosts, trace);
             }
+
             references::judge(&self.facts, trace);
             if batch.changes.iter().any(|change| may_allocate(change)) {
                 networks::judge_allocations(&self.facts, trace);
@@ -167,6 +169,7 @@ impl Oracle {
         if old.status().state() < TaskState::Assigned && is_active(task) {
             placement::judge_assignment(task, facts, trace);
         }
+
         if is_serving(old) && !is_serving(task) {
             self.updates.judge_stop(task, facts, hosts, trace);
         }
@@ -191,6 +194,7 @@ impl Oracle {
         if self.restored.is_some() {
             return;
         }
+
         let (facts, backlog) = (&self.facts, &mut self.backlog);
         commands::survey(facts, backlog);
         self.order.survey(facts, hosts, backlog);

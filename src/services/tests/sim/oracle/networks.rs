@@ -99,6 +99,7 @@ pub(super) fn judge_allocations(facts: &Facts, trace: &mut Trace) {
             trace.violate(Rule::AllocatedOnce, what);
         }
     };
+
     for network in facts.networks.values() {
         for id in network.driver_state().options.values() {
             take(format!("VXLAN ID {id}"));
@@ -108,10 +109,12 @@ pub(super) fn judge_allocations(facts: &Facts, trace: &mut Trace) {
             take(format!("{} in {}", config.gateway, network.id));
         }
     }
+
     for (network_id, address) in held_addresses(facts) {
         let address = address.split('/').next().unwrap_or_default();
         take(format!("{address} in {network_id}"));
     }
+
     for service in facts.services.values() {
         ingress_ports(&service.endpoint().ports).for_each(|port| take(format!("port {port}")));
         for port in ingress_ports(&service.spec().endpoint().ports).filter(|port| *port != 0) {
@@ -138,6 +141,7 @@ pub(super) fn judge_endpoint(old: &Service, new: &Service, trace: &mut Trace) {
         };
         before.spec().ports.contains(asked) && given(&before.ports) != given(&after.ports)
     });
+
     if has_new_vip || has_new_port || (old.endpoint.is_some() && new.endpoint.is_none()) {
         trace.violate(
             Rule::HasItsAddresses,
@@ -146,11 +150,13 @@ pub(super) fn judge_endpoint(old: &Service, new: &Service, trace: &mut Trace) {
     }
 }
 
+/// Checks that a task starts with its ports, and with a valid address in each of its networks.
 pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
     // A further update can take away the ports of a task that has the last good spec.
     if is_fallback(task) && facts.revisions_of(task).len() > 1 {
         return;
     }
+
     let addresses = addresses(&task.networks);
     let is_usable = |(id, address): (&String, &String)| {
         let address: IpNet = address.parse().expect("an address with its prefix");
@@ -161,6 +167,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
                 .get(id)
                 .is_none_or(|it| it.ipam().configs[0].subnet == subnet)
     };
+
     if !addresses
         .keys()
         .eq(needed_networks(task.spec(), task.endpoint().spec(), facts))
@@ -188,6 +195,8 @@ fn has_port(ports: &[PortConfig], number: u32) -> bool {
 
 /// Checks that a new container has no address or automatic port of another service's container.
 pub(super) fn judge_neighbors(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // A port that a client asks for by number is granted even while an old task has it, as on
+    // Docker.
     let endpoints = |task: &Task| -> BTreeSet<String> {
         let addresses = each_address(&task.networks).chain(virtual_ips(task));
         let ports = ingress_ports(&task.endpoint().ports)
@@ -197,6 +206,8 @@ pub(super) fn judge_neighbors(task: &Task, facts: &Facts, hosts: &Hosts, trace: 
             .chain(ports.map(|port| format!("port {port}")))
             .collect()
     };
+
+    // The addresses of a task that the managers have given up are free, even if it still runs.
     let own = endpoints(task);
     for other in live_containers(hosts).map(|it| &*it.task) {
         if other.service_id != task.service_id
@@ -241,6 +252,7 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         let Some(service) = facts.service_of(task) else {
             continue;
         };
+
         let own = virtual_ips(task);
         for vip in &service.endpoint().virtual_ips {
             if own.get(&vip.network_id).is_some_and(|it| **it != vip.addr) {
@@ -248,6 +260,8 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
             }
         }
+
+        // With start-first, the old task keeps the port until its successor runs, as on Docker.
         let has_successor = facts.slot_of(task).iter().any(|new| {
             let link = Succession::of(new).filter(|it| it.order != Order::StartFirst);
             is_wanted(new)
@@ -255,6 +269,8 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 && !is_fallback(new)
                 && link.is_some_and(|it| it.predecessor_id == task.id)
         });
+
+        // Two host-mode ports conflict only on a node where the other service could run.
         let others = facts.services.values().map(|it| &**it).filter(|other| {
             let requirements = Requirements::of_spec(other.spec().task());
             let node = facts.nodes.get(&task.node_id);
@@ -262,6 +278,9 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 || other.spec().endpoint().ports.iter().all(is_ingress_port)
                 || node.is_some_and(|it| requirements.may_fit_on(it))
         });
+
+        // The stop still waits for a disruption budget. A held spec neither gives up a port nor
+        // takes one, because its service keeps the old endpoint.
         if has_successor
             && !super::budgets::may_defer(task, facts, hosts)
             && !is_held(service)
@@ -292,6 +311,8 @@ fn user_of<'a>(network_id: &str, facts: &'a Facts) -> Option<&'a Task> {
 
 pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlog: &mut Backlog) {
     survey_containers(facts, hosts, backlog);
+
+    // The allocator must count exactly the addresses that the stored objects hold.
     let mut is_nearly_full = false;
     for (id, network) in facts
         .networks
@@ -313,6 +334,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
                 );
             }
         }
+
         if network.pending_delete && user_of(id, facts).is_none() {
             backlog.add(
                 Rule::CleansUp,
@@ -321,9 +343,16 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
             );
         }
     }
-    if is_nearly_full {
-        return;
+
+    // In a subnet that is nearly full, anything may have to wait for an address.
+    if !is_nearly_full {
+        survey_nodes(facts, backlog);
+        survey_services(facts, hosts, backlog);
     }
+}
+
+/// Lists the nodes that are not on exactly the ingress network and the networks of their tasks.
+fn survey_nodes(facts: &Facts, backlog: &mut Backlog) {
     let mut add = |text| backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
     for (id, node) in &facts.nodes {
         let tasks = facts
@@ -339,6 +368,11 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
             add(format!("{id} is not on exactly {needed:?}"));
         }
     }
+}
+
+/// Lists the services and tasks that lack an address or a port.
+fn survey_services(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
+    let mut add = |text| backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
     for (name, service) in &facts.services {
         let (spec, endpoint) = (service.spec(), service.endpoint());
         let networks = BTreeSet::from_iter(endpoint.virtual_ips.iter().map(|it| &it.network_id));
@@ -356,6 +390,8 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
         if !is_allocated && !is_held(service) && !is_owned(service) {
             add(format!("{name} has {endpoint:?}"));
         }
+
+        // A successor stays new while it waits for a dependency or a disruption budget.
         for task in facts.tasks_of(service) {
             if is_wanted(task)
                 && task.status().state() == TaskState::New

@@ -32,14 +32,17 @@ pub(super) fn judge_down(host: &Host, facts: &Facts, trace: &mut Trace) {
     } else if host.registered_at < facts.elected_at {
         (facts.elected_at, ELECTION_GRACE)
     } else {
+        // The node has registered with this leader, but has no heartbeat yet to count from.
         return;
     };
+
     if since.is_some_and(|since| since.elapsed() < grace) {
         let detail = format!("{} is down within {grace:?}", host.id);
         trace.violate(Rule::DownWhenSilent, detail);
     }
 }
 
+/// Checks that a task's states only advance, and only by its own node's reports or a long outage.
 pub(super) fn judge_change(old: &Task, task: &Task, facts: &Facts, trace: &mut Trace) {
     let (before, state) = (old.status().state(), task.status().state());
     let has_moved = !old.node_id.is_empty() && old.node_id != task.node_id;
@@ -48,12 +51,15 @@ pub(super) fn judge_change(old: &Task, task: &Task, facts: &Facts, trace: &mut T
     if has_moved || has_regressed || task.desired_state < old.desired_state {
         trace.violate(Rule::MatchesHosts, format!("{} went back", task_name(task)));
     }
+
     if task.status().err == FORGED {
         trace.violate(
             Rule::MatchesHosts,
             format!("{} has a forged status", task_name(task)),
         );
     }
+
+    // A task is orphaned only if its node was removed, or has been down for long.
     let is_long_ago = |at: &Instant| at.elapsed() + COMMIT_TIME_MAX >= ORPHAN_TASKS_AFTER;
     if state == TaskState::Orphaned
         && before != state
@@ -69,9 +75,11 @@ pub(super) fn judge_change(old: &Task, task: &Task, facts: &Facts, trace: &mut T
 
 /// Checks that a task starts with its secrets and configs, and with a current credential.
 pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // A host loses the files of a task that the managers have given up.
     if !facts.is_still_active(task) {
         return;
     }
+
     for id in file_ids(task.spec()).filter(|id| facts.files.contains_key(*id)) {
         if hosts[&task.node_id].files.get(id) != facts.file_data.get(id) {
             trace.violate(
@@ -81,6 +89,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
         }
     }
     judge_variable(task, facts, trace);
+
     // A release command gets its owner's credential, also one that was renewed during the run.
     let owner = service_name(task).trim_end_matches(".release");
     let revisions = facts.revisions(owner, facts.life(task).assigned);
@@ -103,6 +112,7 @@ fn judge_variable(task: &Task, facts: &Facts, trace: &mut Trace) {
     if !facts.files.contains_key(secret_id) {
         return;
     }
+
     let data = String::from_utf8_lossy(&facts.file_data[secret_id]);
     let service = owner_name(service_name(task)).unwrap_or(service_name(task));
     let stored = facts.tasks.get(&task.id);
@@ -114,10 +124,12 @@ fn judge_variable(task: &Task, facts: &Facts, trace: &mut Trace) {
     }
 }
 
+/// Lists the nodes whose stored state does not match their host's connection.
 pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
     let may_be_booting = facts
         .cold_start_at
         .is_some_and(|at| at.elapsed() < BOOT_GRACE);
+
     for (id, node) in &facts.nodes {
         let host = &hosts[id];
         let state = node.status().state();
@@ -131,6 +143,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 describe("has no session"),
             );
         } else if state == State::Down {
+            // A task with mounts may never be orphaned, because a successor must wait for its end.
             for task in facts
                 .active_on(id)
                 .filter(|it| it.spec().container().mounts.is_empty())
@@ -143,6 +156,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 );
             }
         } else if !may_be_booting && !host.heartbeats.is_empty() {
+            // A node is unknown until it has found the new leader.
             let grace = if state == State::Unknown {
                 ELECTION_GRACE
             } else {
@@ -160,6 +174,7 @@ fn survey_session(node: &Node, host: &Host, facts: &Facts, backlog: &mut Backlog
         let text = format!("{} {what} after {} outages", host.id, host.outages);
         backlog.add(rule, PROMPTLY, text);
     };
+
     if node.status().state() != State::Ready {
         add(
             Rule::DownWhenSilent,
@@ -175,6 +190,8 @@ fn survey_session(node: &Node, host: &Host, facts: &Facts, backlog: &mut Backlog
             format!("has the addresses {:?}", host.addresses),
         );
     }
+
+    // The host has each of the node's tasks, and the store has the host's reports.
     let mut needed = BTreeSet::new();
     for task in facts.active_on(&node.id) {
         let container = host.containers.iter().find(|it| it.task.id == task.id);
@@ -195,6 +212,8 @@ fn survey_session(node: &Node, host: &Host, facts: &Facts, backlog: &mut Backlog
             );
         }
     }
+
+    // The host runs nothing else.
     for container in host.live_containers().filter(|it| !it.must_stop()) {
         if !facts
             .tasks
@@ -207,6 +226,8 @@ fn survey_session(node: &Node, host: &Host, facts: &Facts, backlog: &mut Backlog
             );
         }
     }
+
+    // The host has the secrets and configs of those tasks, and no others.
     for id in host.files.keys().filter(|id| !needed.contains(id)) {
         add(Rule::HoldsItsFiles, format!("still holds {id}"));
     }

@@ -50,6 +50,7 @@ impl Order {
                 self.served_at.insert(name.clone(), facts.now);
             }
         }
+
         for change in &batch.changes {
             if let AnyObject::Task(task) = &change.object
                 && change.action != Action::Remove
@@ -81,6 +82,9 @@ impl Order {
         if is_stopped(service) {
             trace.violate(Rule::StaysStopped, format!("{} starts", task_name(task)));
         }
+
+        // A dependency that stops later in this commit was still ready at the decision. One that
+        // needs the room of this service's old task cannot start first: both would wait forever.
         let age = facts.life(task).created_at.elapsed() + COMMIT_TIME_MAX;
         if self
             .wait_max(task, service, facts)
@@ -96,6 +100,7 @@ impl Order {
                 }
             }
         }
+
         self.started.insert(facts.life(task).slot.clone());
     }
 
@@ -105,6 +110,9 @@ impl Order {
         let slot = facts.slot_of(task);
         let was_only_server =
             task.status().state() == TaskState::Running && !slot.iter().any(|it| is_serving(it));
+
+        // A task that must give up a port or a mount, or make room for the dependency itself, stops
+        // without waiting. Another service may need what it holds.
         match reason_of(task) {
             Some(("scale", _)) => _ = self.started.remove(&facts.life(task).slot),
             Some(("update", _)) if was_only_server && !may_have_lost_port(task, facts) => {
@@ -148,6 +156,8 @@ impl Order {
                 let text = format!("{} is not stopped", task_name(task));
                 backlog.add(Rule::StaysStopped, PROMPTLY, text);
             }
+
+            // Judge only a prepared task that nothing but the start order can be holding back.
             if is_to_run(task)
                 || task.status().state() != TaskState::Ready
                 || !(is_attempt(task) || names(service).next().is_some())
@@ -156,6 +166,7 @@ impl Order {
             {
                 continue;
             }
+
             let age = facts.life(task).created_at.elapsed();
             if self
                 .wait_max(task, service, facts)
@@ -277,7 +288,8 @@ fn is_ready(name: &str, facts: &Facts, hosts: &Hosts) -> bool {
     })
 }
 
-/// Returns true if a dependency has no node, while an update changes what the service holds.
+/// Returns true if a dependency has no node, while an update changes what the service holds. For
+/// example, port 80 moves from `web` to its new dependency `proxy`.
 fn needs_room_of(name: &str, service: &Service, facts: &Facts) -> bool {
     let (old, new) = (service.previous_spec(), service.spec());
     let mut tasks = facts

@@ -6,9 +6,11 @@ use super::facts::{Facts, Revision, is_wanted, replicas, share_slot};
 use crate::api::types::Task;
 
 pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // Jobs and release commands have their own rules for overlaps.
     if task.job_iteration.is_some() {
         return;
     }
+
     let others = live_containers(hosts).map(|container| &*container.task);
     let rivals: Vec<&Task> = others
         .filter(|other| other.id != task.id && must_exclude(task, other, facts))
@@ -16,18 +18,22 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     let Some(rival) = rivals.first() else {
         return;
     };
+
+    // Start-first asks for an overlap, but the label `require` overrides that to protect the data.
     let (older, newer) = by_age(task, rival, facts);
     let has_common_state = share_state(task, rival, facts);
     let allows_two = |revision: &Revision| {
         (revision.has_start_first() || facts.drained_start_first.contains(&older.id))
             && !(has_common_state && revision.affinity() == Some("require"))
     };
+
     // As on Docker, a start-first task does not wait for a stateless one that is being stopped.
     let is_leaving = |other: &Task| {
         !share_state(task, other, facts)
             && facts.tasks.get(&other.id).is_none_or(|it| !is_wanted(it))
     };
     let is_crowded = !is_leaving(task) && rivals.iter().filter(|it| !is_leaving(it)).count() > 1;
+
     if is_crowded || !facts.revisions_of(newer).iter().any(allows_two) {
         let kind = if has_common_state {
             "stateful"
@@ -56,9 +62,12 @@ fn by_age<'a>(a: &'a Task, b: &'a Task, facts: &Facts) -> (&'a Task, &'a Task) {
 /// Returns true if one task succeeds the other, and with stop-first has to wait for it.
 fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
     let (older, newer) = by_age(a, b, facts);
+
+    // An operator who deletes a task leaves the managers nothing to wait for.
     if service_name(a) != service_name(b) || facts.deleted_tasks.contains(&older.id) {
         return false;
     }
+
     // The first promise covers a stateful task that leaves a lost node.
     if a.node_id != b.node_id && facts.was_lost(&older.node_id, facts.created(older)) {
         return false;
@@ -66,6 +75,9 @@ fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
     if is_given_up(older, facts) {
         return false;
     }
+
+    // Data outlives its service and its slot. A single replica therefore also waits for a task of a
+    // removed service with its name, or for a task that had another slot number.
     if share_state(older, newer, facts) {
         let is_single = |revision: &Revision| replicas(&revision.service) <= Some(1);
         return share_slot(a, b) || facts.revisions_of(older).iter().all(is_single);

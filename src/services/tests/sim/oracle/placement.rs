@@ -58,6 +58,7 @@ pub(crate) fn fits(node: &Node, task: &Task, facts: &Facts) -> bool {
         && (replicas_max == 0 || (replicas.count() as u64) < replicas_max)
 }
 
+/// Checks the node that the scheduler has just chosen for a task.
 pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
     let mut violate = |rule, what: &str| {
         trace.violate(
@@ -72,6 +73,8 @@ pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
     else {
         return violate(Rule::PlacedAsAsked, "is on an unsuitable node");
     };
+
+    // Count slots, because a task and the successor that takes its place are one replica.
     let replicas = facts
         .active_on(&node.id)
         .filter(|it| it.service_id == task.service_id && is_wanted(it));
@@ -79,6 +82,7 @@ pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
     if (1..slots.len() as u64).contains(&task.spec().placement().max_replicas) {
         violate(Rule::PlacedAsAsked, "exceeds the replicas per node");
     }
+
     for volume in task
         .volumes
         .iter()
@@ -92,6 +96,7 @@ pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
             violate(Rule::PlacedAsAsked, "is outside the zone of its volume");
         }
     }
+
     if exceeds_volume_limit(task, node, facts) {
         violate(Rule::PlacedAsAsked, "exceeds the volumes per node");
     }
@@ -146,6 +151,8 @@ fn skips_its_turn(task: &Task, node: &Node, facts: &Facts) -> bool {
     };
     let mut others = Vec::from_iter(facts.active_on(&node.id).filter(|it| it.id != task.id));
     others.retain(|other| !is_leaving(other));
+
+    // Nor may the scheduler have seen the room that a task has only just freed.
     Succession::of(task).is_some_and(|link| link.order == Order::StopFirst)
         && start_first_predecessor(task, facts).is_some_and(has_long_served)
         && facts
@@ -185,6 +192,7 @@ fn exceeds_volume_limit(task: &Task, node: &Node, facts: &Facts) -> bool {
         let ids = BTreeSet::from_iter(ids.filter(|id| driver(id) == driver(&own.id)));
         !ids.contains(own.id.as_str()) && (1..=ids.len()).contains(&limit)
     };
+
     // A volume from before the limit may still be attached.
     let is_new = |own: &&VolumeAttachment| {
         let mut earlier = facts
@@ -194,6 +202,8 @@ fn exceeds_volume_limit(task: &Task, node: &Node, facts: &Facts) -> bool {
             .filter(|it| it.id != task.id && it.node_id == node.id);
         !earlier.any(|it| it.volumes.iter().any(|used| used.id == own.id))
     };
+
+    // The scheduler may not have seen a limit that the node has only just reported.
     facts.node_changed_at[&node.id].elapsed() > COMMIT_TIME_MAX
         && task.volumes.iter().filter(is_new).any(exceeds)
 }
@@ -207,6 +217,7 @@ fn zone(node: &Node) -> Option<&String> {
 fn is_unevenly_spread(task: &Task, chosen: &Node, facts: &Facts) -> bool {
     let is_plain =
         |tasks: &[Arc<Task>]| matches!(tasks, [only] if is_wanted(only) && only.spec == task.spec);
+    // The scheduler may not have seen a very recent change of a node, or end of a task.
     let is_recent = |at: &Instant| at.elapsed() < COMMIT_TIME_MAX;
     if task.slot == 0
         || task.job_iteration.is_some()
@@ -219,6 +230,7 @@ fn is_unevenly_spread(task: &Task, chosen: &Node, facts: &Facts) -> bool {
     {
         return false;
     }
+
     let has_preference = !task.spec().placement().preferences.is_empty();
     let place = |node: &Node| {
         if has_preference {
@@ -234,6 +246,8 @@ fn is_unevenly_spread(task: &Task, chosen: &Node, facts: &Facts) -> bool {
             .filter(|it| it.service_id == task.service_id);
         *counts.entry(place(node)).or_default() += replicas.count();
     }
+
+    // The counts include the new replica, so a difference of one was a tie.
     facts.nodes.values().any(|node| {
         counts[&place(node)] + 1 < counts[&place(chosen)]
             && accepts(node, task)
@@ -260,9 +274,11 @@ pub(super) fn judge_ports(host: &Host, facts: &Facts, trace: &mut Trace) {
 
 /// Checks that the processes on a host leave a new one what it has reserved.
 pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // The node may have shrunk since the assignment.
     if facts.was_disturbed(&task.node_id, facts.created(task)) {
         return;
     }
+
     let others = hosts[&task.node_id].live_containers().map(|it| &*it.task);
     let others = Vec::from_iter(others.filter(|it| it.id != task.id && facts.is_still_active(it)));
     let gpus = &task.assigned_generic_resources;
@@ -280,6 +296,8 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     }
 }
 
+/// Lists the tasks that should have left their node, or should have got one. A pending task with
+/// mounts is left out, because it may be waiting for its data.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     for task in facts.tasks.values().filter(|task| is_wanted(task)) {
         if is_active(task) {
@@ -294,6 +312,7 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 let text = format!("{} waits for room that nothing frees", task_name(task));
                 backlog.add(Rule::TakesTurns, PROMPTLY, text);
             }
+
             let nodes = facts.nodes.values();
             let mut nodes = nodes.filter(|node| task.node_id.is_empty() || task.node_id == node.id);
             let service = facts.services.get(service_name(task));
@@ -316,12 +335,15 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
     else {
         return Some((delay, "its service or node is removed"));
     };
+
+    // A task stays on a down node that has its data, because it could run nowhere else.
     if facts.is_lost(&node.id) {
         let mounts = volume_mounts(task.spec(), task.slot);
         let has_data = mounts.iter().any(|mount| mount.is_writable)
             && facts.revisions_of(task).iter().any(|it| it.requires_data());
         return (!has_data && task.volumes.is_empty()).then_some((delay, "its node is down"));
     }
+
     let is_running = |task: &&Task| is_wanted(task) && task.status().state() == TaskState::Running;
     let others = facts
         .active_on(&node.id)
@@ -331,6 +353,8 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
         .volumes
         .iter()
         .filter_map(|it| facts.volumes.get(&it.id));
+
+    // An update's new constraints evict no task by themselves, since they may be mistyped.
     if !satisfies(node, task.spec()) && !meets_constraints(node, service) {
         Some((delay, "its node breaks its constraints"))
     } else if is_running(&task) && !has_capacity(node, task.spec(), &Vec::from_iter(others)) {

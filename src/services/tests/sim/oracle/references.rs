@@ -40,6 +40,9 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
         let Some((index, time)) = facts.removed_secrets.get(id) else {
             continue;
         };
+
+        // An operator's own rollback or restore may bring the secret back. An automatic one may
+        // not.
         let was_asked_for = facts
             .revisions(service_name(task), *index)
             .iter()
@@ -48,10 +51,12 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
                     && !is_automatic_rollback(&it.service)
                     && file_ids(it.service.spec().task()).any(|used| used == id)
             });
+
         // The stop of an earlier task may be on its way to the host.
         let is_overlooked = facts.tasks.get(&task.id).is_some_and(|it| is_wanted(it))
             && facts.is_reporting(&task.node_id)
             && time.elapsed().min(facts.term_length()) > 2 * COMMIT_TIME_MAX;
+
         if !was_asked_for && (facts.created(task) > *index || is_overlooked) {
             trace.violate(Rule::RevokesSecrets, task_name(task));
         }
@@ -76,6 +81,7 @@ pub(super) fn judge_deletion(id: &str, file: &Annotations, facts: &Facts, trace:
     }
 }
 
+/// Lists the old versions of files, and the attachments of volumes, that nothing uses any more.
 pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
     let tasks = facts.tasks.values().filter(|task| !has_ended(task));
     for (id, file) in facts
@@ -104,6 +110,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
             );
         }
     }
+
     for (id, volume) in &facts.volumes {
         for node_id in volume.publish_status.iter().map(|it| &it.node_id) {
             // A task that waits for a node may be about to use the attachment.
@@ -111,6 +118,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 task.node_id.is_empty()
                     || (task.node_id == *node_id && task.volumes.iter().any(|it| it.id == *id))
             };
+            // A detach needs the node to unmount the volume, and the disk service to work.
             if hosts[node_id].has_session()
                 && !facts.is_detach_faulty
                 && !tasks.clone().any(|task| may_use(task))

@@ -58,48 +58,80 @@ impl Replacements {
         }
     }
 
+    /// Returns true if a serving task that has just been told to stop had nothing left to wait for.
+    /// `docs/reference/rollouts.md` gives users the same exceptions.
     fn may_stop(&self, old: &Task, facts: &Facts, hosts: &Hosts) -> bool {
+        // Only a replacement waits for a successor. `slots::judge_stop` checks the other reasons.
         let is_drain = match reason_of(old) {
             Some(("update" | "rollback" | "rebalance", _)) => false,
             Some(("node-drained", _)) => true,
             _ => return true,
         };
+
+        // The operator has asked for an empty node, so a drain also stops what it cannot move.
         if is_drain && (self.is_exempt_from_drain(old, facts) || waits_in_vain(old, facts)) {
             return true;
         }
-        let mut others = facts.slot_of(old).iter().filter(|it| {
+
+        // A one-off command that has already succeeded is a successor too.
+        let mut successors = facts.slot_of(old).iter().filter(|it| {
             let is_later = facts.created(it) > facts.created(old);
             is_wanted(it) || (is_later && it.status().state() == TaskState::Complete)
         });
-        others.any(|new| {
-            let is_update = matches!(reason_of(old), Some(("update" | "rollback", _)));
-            let is_asked = is_update
-                && facts
-                    .revisions_of(new)
-                    .iter()
-                    .any(Revision::skips_preparation);
-            if is_asked || loses_mount(old, new.spec()) {
-                return true;
-            }
-            if is_drain && self.is_drain_move(old, new, facts) && must_outlast(old, new, facts) {
-                false
-            } else if process_of(hosts, new).was_prepared
-                || may_have_lost_port(old, facts)
-                || new.endpoint().spec().mode != old.endpoint().spec().mode
-            {
-                true
-            } else if new.status().state() >= TaskState::Assigned {
-                new.node_id != old.node_id && !volume_mounts(new.spec(), new.slot).is_empty()
-            } else if is_drain {
-                !has_other_node(new, facts)
-            } else {
-                // A spec that fits no node must cost nothing, unless another task needs the room.
-                let mut tasks = facts.tasks.values();
-                let is_waiting =
-                    |it: &Task| is_wanted(it) && it.status().state() < TaskState::Assigned;
-                holds_something(old) && tasks.any(|it| is_waiting(it) && may_use_room(it, facts))
-            }
-        })
+        successors.any(|new| self.may_stop_for(old, new, facts, hosts))
+    }
+
+    /// Returns true if the successor `new` justifies the stop of `old`.
+    fn may_stop_for(&self, old: &Task, new: &Task, facts: &Facts, hosts: &Hosts) -> bool {
+        let is_update = matches!(reason_of(old), Some(("update" | "rollback", _)));
+        let is_drain = matches!(reason_of(old), Some(("node-drained", _)));
+
+        // With `pull-first=false`, the operator has accepted the outage.
+        let mut revisions = facts.revisions_of(new).iter();
+        if is_update && revisions.any(Revision::skips_preparation) {
+            return true;
+        }
+
+        // A script may be about to copy this data, or to give it to another service.
+        if loses_mount(old, new.spec()) {
+            return true;
+        }
+
+        // A drain moves all replicas at once, and must not take the whole service down.
+        if is_drain && self.is_drain_move(old, new, facts) && must_outlast(old, new, facts) {
+            return false;
+        }
+
+        // This is the ordinary case: the image is pulled and the container exists.
+        if process_of(hosts, new).was_prepared {
+            return true;
+        }
+
+        // The service that now has the port must not wait for this update, which may fail.
+        if may_have_lost_port(old, facts) {
+            return true;
+        }
+
+        // Engines would no longer resolve the name of a service that had tasks in both modes.
+        if new.endpoint().spec().mode != old.endpoint().spec().mode {
+            return true;
+        }
+
+        // Preparing a task mounts its volumes, and each may be a disk that only one host can hold.
+        if new.status().state() >= TaskState::Assigned {
+            return new.node_id != old.node_id && !volume_mounts(new.spec(), new.slot).is_empty();
+        }
+
+        // The successor has no node. A drain stops a replica that no other node can take.
+        if is_drain {
+            return !has_other_node(new, facts);
+        }
+
+        // A spec that fits no node must cost nothing. But if a waiting task needs what the old one
+        // holds, such as the last address of a subnet, each could wait for the other forever.
+        let mut tasks = facts.tasks.values();
+        let is_waiting = |it: &Task| is_wanted(it) && it.status().state() < TaskState::Assigned;
+        holds_something(old) && tasks.any(|it| is_waiting(it) && may_use_room(it, facts))
     }
 
     /// Returns true if a drain has stopped a replica whose successor has no node, although the drain
@@ -112,6 +144,8 @@ impl Replacements {
                     && self.is_drain_move(task, new, facts)
             })
         };
+
+        // A task that loses a mount stops at once, because a script may be about to use that data.
         let gives_up_mount = facts
             .slot_of(old)
             .iter()
@@ -122,10 +156,16 @@ impl Replacements {
         {
             return false;
         }
+
+        // A start-first drain fails rather than cause an outage. Only a replica with a cluster
+        // volume has to stop, since its successor gets no node until the volume is free.
         let drain = facts.preparing_drains.get(&old.node_id);
         if drain.is_some_and(|it| it.start_first && !it.force) && old.volumes.is_empty() {
             return true;
         }
+
+        // Otherwise it stops with the last replica that moves, so that a database serves while the
+        // image of its web server is pulled. A failed move or a lost port ends that wait.
         let is_moving = |task: &Task| {
             let states = [
                 TaskState::Assigned,
@@ -146,6 +186,7 @@ impl Replacements {
     /// operator has asked for start-first.
     pub(super) fn judge_start(&self, new: &Task, facts: &Facts, trace: &mut Trace) {
         for old in facts.slot_of(new) {
+            // A socket, such as Docker's, holds no data.
             if is_serving(old)
                 && facts.is_still_active(old)
                 && self.is_drain_move(old, new, facts)
@@ -175,20 +216,28 @@ impl Replacements {
             && facts.nodes[&old.node_id].spec().availability() == Availability::Drain
     }
 
+    /// Returns true if a drain may stop the task without preparing a successor.
     fn is_exempt_from_drain(&self, task: &Task, facts: &Facts) -> bool {
         let Some((since, index)) = self.drains.get(&task.node_id) else {
             return true;
         };
+
+        // At its deadline a drain stops whatever still runs, and Docker's drain has no time at all.
+        // Nor does a drain wait for the tasks of a node that has gone down.
         if since.elapsed() + 2 * COMMIT_TIME_MAX >= facts.drain_deadline(&task.node_id)
             || facts.was_lost(&task.node_id, *index)
         {
             return true;
         }
+
+        // A global task cannot move. It stops last, since it may be the replicas' proxy.
         if task.slot == 0 {
             return !facts
                 .active_on(&task.node_id)
                 .any(|it| it.slot != 0 && is_serving(it));
         }
+
+        // A replica that is never restarted gets no successor.
         task.spec()
             .restart
             .is_some_and(|it| it.condition() == RestartCondition::None)
@@ -241,6 +290,7 @@ pub(super) fn loses_mount(task: &Task, new: &TaskSpec) -> bool {
     })
 }
 
+/// Returns true if a task has something that another task may be waiting for.
 fn holds_something(task: &Task) -> bool {
     host_ports(task).next().is_some()
         || task.spec().resources.is_some()
@@ -249,6 +299,8 @@ fn holds_something(task: &Task) -> bool {
         || !task.volumes.is_empty()
 }
 
+/// Returns false if freeing room cannot help a waiting task, as after a mistyped constraint. A task
+/// that is still new may be waiting for an address.
 fn may_use_room(task: &Task, facts: &Facts) -> bool {
     task.status().state() == TaskState::New
         || facts
@@ -282,6 +334,7 @@ pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
         .filter(|it| is_wanted(it))
     {
         for mount in volume_mounts(new.spec(), new.slot) {
+            // Start-first, or several replicas with one volume, already mount it on several hosts.
             let is_exclusive = |it: &Revision| {
                 !it.has_start_first() && (mount.is_per_slot || replicas(&it.service) == Some(1))
             };
@@ -291,6 +344,7 @@ pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
                     && old.node_id != new.node_id
                     && mounts.any(|it| it.name == mount.name)
             };
+
             if new.job_iteration.is_none()
                 && facts
                     .slot_of(new)

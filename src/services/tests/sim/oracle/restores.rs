@@ -42,10 +42,14 @@ impl Restore {
         let (earlier, later) =
             revisions.split_at(revisions.partition_point(|it| it.from <= self.before));
         let last = earlier.last()?;
+        // An automatic rollback is the leader's own write, and not the restore's.
         let written = later.iter().find(|it| !is_automatic_rollback(&it.service));
         let was_pruned = last.removed.is_some_and(|(index, _)| index > self.before);
         let candidates = self.candidates(earlier, facts.last_pruning);
         let is_due = self.is_due(candidates, facts);
+
+        // A refusal and a dry run change nothing, and no restore touches a service outside its
+        // scope.
         if self.was_refused || self.request.dry_run || !earlier.iter().any(|it| self.selects(it)) {
             let is_refused_wrongly =
                 self.was_refused && is_due && self.has_no_obstacle(candidates, last, facts);
@@ -54,12 +58,16 @@ impl Restore {
                 .then_some("was changed")
                 .or(mistake);
         }
+
+        // With `prune`, a restore removes exactly the services that did not exist at that time.
         if was_pruned {
             return (is_due || !self.request.prune).then_some("was removed");
         }
         if self.request.prune && candidates.is_empty() && revisions.last()?.removed.is_none() {
             return Some("was not pruned");
         }
+
+        // Any other service must now have a spec that it had then.
         let ran = |actual: &Revision| {
             candidates
                 .iter()
@@ -104,10 +112,12 @@ impl Restore {
         else {
             return false;
         };
+
         if let Some(at) = self.at {
             let mut removals = candidates.iter().filter_map(|it| it.removed);
             return first.time < at && removals.all(|(_, time)| time > at + COMMIT_TIME_MAX);
         }
+
         // Only the last of a stack's removals are undone, and none that a restore has made.
         first.removed.is_some_and(|(index, time)| {
             let is_last = facts
@@ -141,6 +151,7 @@ impl Restore {
             };
             return self.at.is_none() && facts.revisions.values().all(is_stable);
         }
+
         candidates.iter().all(|it| {
             let (spec, task) = (it.service.spec(), it.service.spec().task());
             it.service.id == last.service.id

@@ -64,6 +64,7 @@ impl Revisions {
                         judge_stop(task, facts, trace);
                     }
                 }
+
                 // The deadline of a release command counts from its first start.
                 AnyObject::Service(job) if is_owned(job) => {
                     if job.job_status().last_execution.is_some() {
@@ -74,6 +75,7 @@ impl Revisions {
                         self.run_started_at.remove(&job.id);
                     }
                 }
+
                 AnyObject::Service(service) => {
                     self.changed_at.insert(service.id.clone(), Instant::now());
                     let Some(old) = change.old::<Service>() else {
@@ -82,6 +84,7 @@ impl Revisions {
                             .insert(service.id.clone(), Instant::now());
                         continue;
                     };
+
                     self.judge_rollback(old, service, facts, trace);
                     judge_target(old, service, facts, hosts, trace);
                     judge_same_settings(old, service, trace);
@@ -98,8 +101,14 @@ impl Revisions {
         }
     }
 
+    /// Checks that an automatic rollback goes to no bad image, and notes the revisions that count
+    /// as good.
     fn judge_rollback(&mut self, old: &Service, new: &Service, facts: &Facts, trace: &mut Trace) {
         let has_new_spec = old.spec != new.spec;
+
+        // One replica that has served may have upgraded a database, so a rollback must not skip its
+        // revision. With a writable mount a start is enough: files are converted before a task is
+        // healthy.
         let has_served = |it: &Task| {
             is_current(it, old)
                 && (is_serving(it)
@@ -116,6 +125,8 @@ impl Revisions {
         if has_new_spec && (is_healthy || !self.tried.contains(&revision(old))) {
             self.accepted.insert(revision(old));
         }
+
+        // An operator may roll back to anything. The leader may not.
         let is_rollback = has_new_spec
             && new.update_status().state() == UpdateState::RollbackStarted
             && settings(old.spec()) != settings(new.spec());
@@ -175,51 +186,13 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
     if old.spec == new.spec || settings(old.spec()) == settings(new.spec()) {
         return;
     }
-    let target = |service: &Service| service.previous_spec.as_ref().map(settings);
-    let has_worked = |task: &&Task| {
-        let healthy_at = process_of(hosts, task).healthy_at;
-        is_serving(task)
-            && is_current(task, old)
-            && facts.is_reporting(&task.node_id)
-            && healthy_at.is_some_and(|at| at.elapsed() > CONFIRMED_AFTER)
-    };
+
     let is_right = if new.update_status().state() == UpdateState::RollbackStarted {
-        let credentials = ["", credential(new.spec().task())];
-        let mut expected = target(old).unwrap_or_default();
-        if let Some(limit) = old.spec().annotations().labels.get(MAX_UNAVAILABLE_LABEL) {
-            let labels = &mut expected.annotations.get_or_insert_default().labels;
-            labels
-                .entry(MAX_UNAVAILABLE_LABEL.into())
-                .or_insert(limit.clone());
-        }
-        expected == settings(new.spec()) && credentials.contains(&credential(old.spec().task()))
+        restores_target(old, new)
+    } else if must_become_target(old, new, facts, hosts) {
+        target(new) == Some(settings(old.spec()))
     } else {
-        let tasks = Vec::from_iter(facts.tasks_of(old).filter(|task| is_wanted(task)));
-        let has_given_up = replicas(old).is_none()
-            && facts.slots_of(&old.id).any(|(_, slot)| {
-                slot.last()
-                    .is_some_and(|it| matches!(reason_of(it), Some(("ended", _))))
-            });
-        let is_confirmed = !is_unfinished(old)
-            && !has_given_up
-            && tasks.len() as u64 >= replicas(old).unwrap_or(0).max(1)
-            && tasks.iter().all(|task| {
-                has_worked(task) && task.spec().placement == old.spec().task().placement
-            });
-        // One replica that works is enough for the next revision, unless another is failing.
-        let is_sound = |slot: &[Arc<Task>]| {
-            let own = slot.iter().map(|it| &**it).filter(|it| is_current(it, old));
-            let own = Vec::from_iter(own);
-            own.len() <= 2 && own.last().is_none_or(has_worked)
-        };
-        let has_served = revision(old) != revision(new)
-            && !is_held(old)
-            && replicas(old).is_some()
-            && facts.slots_of(&old.id).all(|(_, slot)| is_sound(slot))
-            && tasks
-                .iter()
-                .any(|task| has_worked(task) && task.spec_version == old.spec_version);
-        !(is_confirmed || has_served) || target(new) == Some(settings(old.spec()))
+        true
     };
     if !is_right {
         trace.violate(
@@ -229,9 +202,72 @@ fn judge_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts, trac
     }
 }
 
+/// Returns the settings to which a rollback would return.
+fn target(service: &Service) -> Option<ServiceSpec> {
+    service.previous_spec.as_ref().map(settings)
+}
+
+/// Returns true if `new` is the correct result of rolling `old` back.
+fn restores_target(old: &Service, new: &Service) -> bool {
+    // The budget stays, or rolling back the deploy that added it could stop all members at once.
+    let mut expected = target(old).unwrap_or_default();
+    if let Some(limit) = old.spec().annotations().labels.get(MAX_UNAVAILABLE_LABEL) {
+        let labels = &mut expected.annotations.get_or_insert_default().labels;
+        labels
+            .entry(MAX_UNAVAILABLE_LABEL.into())
+            .or_insert(limit.clone());
+    }
+
+    let credentials = ["", credential(new.spec().task())];
+    expected == settings(new.spec()) && credentials.contains(&credential(old.spec().task()))
+}
+
+/// Returns true if the managers must know that the spec of `old` is good, as `new` replaces it.
+fn must_become_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts) -> bool {
+    // A task on a silent node proves nothing, because it may have crashed.
+    let has_worked = |task: &&Task| {
+        let healthy_at = process_of(hosts, task).healthy_at;
+        is_serving(task)
+            && is_current(task, old)
+            && facts.is_reporting(&task.node_id)
+            && healthy_at.is_some_and(|at| at.elapsed() > CONFIRMED_AFTER)
+    };
+    let tasks = Vec::from_iter(facts.tasks_of(old).filter(|task| is_wanted(task)));
+
+    // A spec is good if its rollout has finished and all replicas work. A global service has no
+    // scale to compare with, so look for a slot that its restart policy has left empty.
+    let has_given_up = replicas(old).is_none()
+        && facts.slots_of(&old.id).any(|(_, slot)| {
+            slot.last()
+                .is_some_and(|it| matches!(reason_of(it), Some(("ended", _))))
+        });
+    let is_confirmed = !is_unfinished(old)
+        && !has_given_up
+        && tasks.len() as u64 >= replicas(old).unwrap_or(0).max(1)
+        && tasks
+            .iter()
+            .all(|task| has_worked(task) && task.spec().placement == old.spec().task().placement);
+
+    // When another image arrives, one replica that works is enough, unless another is failing.
+    // A single failure from which its slot has recovered does not count.
+    let is_sound = |slot: &[Arc<Task>]| {
+        let own = slot.iter().map(|it| &**it).filter(|it| is_current(it, old));
+        let own = Vec::from_iter(own);
+        own.len() <= 2 && own.last().is_none_or(has_worked)
+    };
+    let has_served = revision(old) != revision(new)
+        && !is_held(old)
+        && replicas(old).is_some()
+        && facts.slots_of(&old.id).all(|(_, slot)| is_sound(slot))
+        && tasks
+            .iter()
+            .any(|task| has_worked(task) && task.spec_version == old.spec_version);
+
+    is_confirmed || has_served
+}
+
 /// Checks that a write that changes no setting leaves the rollback target alone.
 fn judge_same_settings(old: &Service, new: &Service, trace: &mut Trace) {
-    let target = |service: &Service| service.previous_spec.as_ref().map(settings);
     let is_rollback =
         |service: &Service| service.update_status().state() == UpdateState::RollbackStarted;
     let starts_rollback = is_rollback(new) && !is_rollback(old);
@@ -274,7 +310,9 @@ fn judge_run(old: &Service, new: &Service, trace: &mut Trace) {
     let is_stop_or_start =
         is_stopped(old) != is_stopped(new) && settings(old.spec()) == settings(new.spec());
     let is_due = match (schedule(old), schedule(new)) {
+        // As on Docker, each update runs an unscheduled job again.
         (None, None) => !is_stop_or_start,
+        // A deploy does not run a scheduled job, and neither does the removal of its schedule.
         (_, Some(schedule)) => schedule != "never" && old.spec == new.spec,
         (Some(_), None) => false,
     };

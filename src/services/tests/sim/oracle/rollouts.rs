@@ -44,6 +44,9 @@ impl Rollouts {
                     if change.action == Action::Create {
                         judge_creation(task, facts, trace);
                     }
+
+                    // An assignment clears the scheduler's error. Only a volume's attach can fail
+                    // then.
                     if is_wanted(task)
                         && task.status().state() == TaskState::Assigned
                         && !task.status().err.is_empty()
@@ -51,6 +54,7 @@ impl Rollouts {
                     {
                         trace.violate(Rule::NoStaleError, task_name(task));
                     }
+
                     if let Some(old) = change
                         .old::<Task>()
                         .filter(|old| is_serving(old) && !is_serving(task))
@@ -70,6 +74,7 @@ impl Rollouts {
         }
     }
 
+    /// Checks that each slot of a completed update has run the new spec for the monitor period.
     fn judge_completion(&self, service: &Service, facts: &Facts, trace: &mut Trace) {
         let config = match service.update_status().state() {
             UpdateState::Completed => service.spec().update(),
@@ -78,6 +83,7 @@ impl Rollouts {
         let monitor = time::to_std_or_zero(config.monitor.as_ref());
         let continues = config.failure_action() == FailureAction::Continue;
         let tolerates_failure = continues || config.max_failure_ratio > 0.0;
+
         // A slot that missed the deadline has failed, even if its task has started since.
         let has_deadline = service
             .spec()
@@ -87,15 +93,19 @@ impl Rollouts {
         if continues && has_deadline && service.update_status().message.contains(" failed") {
             return;
         }
+
         for task in facts.tasks.values() {
             if task.service_id != service.id || !is_wanted(task) || may_skip(task, service, facts) {
                 continue;
             }
+
             // The failure ratio is judged with the pace of the update.
             let has_failed = |other: &Arc<Task>| is_current(other, service) && !is_serving(other);
             if tolerates_failure && facts.slot_of(task).iter().any(has_failed) {
                 continue;
             }
+
+            // A slot that has outlasted the monitor period stays successful, even after a crash.
             let has_passed = |(other, run): &(Arc<Task>, Duration)| {
                 share_slot(task, other) && is_current(other, service) && *run >= monitor
             };
@@ -141,6 +151,8 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     }
 }
 
+/// Checks that a slot gets a second task only as a successor: a prepared one, or one that starts
+/// first.
 fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
     let has_start_first = facts
         .revisions(service_name(task), 0)
@@ -169,10 +181,14 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
             && spec.task().resources().reservations().memory_bytes == 0
             && spec.task().resources().reservations().generic.is_empty()
     };
+
+    // An older task that still serves, as in a rollback, need not settle again.
     let takes_over = |other: &Task| {
         is_serving(other)
             && (run_time(other) >= SETTLING_TIME || facts.created(other) < facts.created(task))
     };
+
+    // A one-off command that has succeeded replaces the old task without ever serving.
     if task.status().state() == TaskState::Running
         && matches!(reason_of(task), Some(("update" | "rollback", _)))
         && facts.revisions_of(task).iter().all(starts_first)
@@ -191,6 +207,7 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     let Some(node) = facts.nodes.get(&old.node_id) else {
         return false;
     };
+
     let cpus = |task: &Task| task.spec().resources().reservations().nano_cpus;
     let mut free = node.description().resources().nano_cpus;
     // Another prepared task may share the place of its own predecessor.
@@ -207,6 +224,7 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
             }
         }
     }
+
     // The scheduler has decided by the room that the node had at the assignment.
     let has_left_since = |it: &Arc<Task>| {
         it.node_id == node.id
@@ -218,6 +236,7 @@ fn needs_cpus_of(new: &Task, old: &Task, facts: &Facts) -> bool {
     let may_have_grown = cpus(new) > 0
         && (facts.was_disturbed(&node.id, facts.created(new))
             || facts.slots.values().flatten().any(has_left_since));
+
     is_wanted(new)
         && new.status().state() == TaskState::Ready
         && new.node_id == old.node_id
@@ -246,6 +265,8 @@ fn slot_of<'a>(task: &'a Task, facts: &'a Facts) -> impl Iterator<Item = &'a Tas
 
 /// Returns true if an update may complete without this task of a global service.
 fn may_skip(task: &Task, service: &Service, facts: &Facts) -> bool {
+    // An update skips the nodes that are not active or lack the platform. The updater may not have
+    // seen that such a node has just changed.
     task.slot == 0
         && facts.nodes.get(&task.node_id).is_none_or(|node| {
             node.spec().availability() != Availability::Active

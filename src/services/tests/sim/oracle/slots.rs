@@ -42,6 +42,7 @@ impl Restarts {
         let ([.., last, _], Some(service)) = (tasks, facts.service_of(task)) else {
             return;
         };
+
         // An old task that has outlived its failed successors is restarted under its own policy.
         let ended_at = |it: &Task| facts.life(it).ended_at;
         if tasks.iter().any(|it| {
@@ -51,6 +52,9 @@ impl Restarts {
         }) {
             return;
         }
+
+        // Only the program's own exits use up attempts, and a new spec or run starts the count
+        // again.
         let exited_at = |old: &Task| {
             let counts = old.spec_version == service.spec_version
                 && old.job_iteration == task.job_iteration
@@ -59,9 +63,11 @@ impl Restarts {
                 && !facts.was_disturbed(&old.node_id, facts.created(old));
             process_of(hosts, old).exited_at.filter(|_| counts)
         };
+        // An update gives a slot a task whatever the restart policy says.
         let Some(last_exit) = exited_at(last).filter(|_| !is_unfinished(service)) else {
             return;
         };
+
         // The policy limits restarts. If a task and its start-first successor both exit before the
         // slot gets another task, they share one restart, and so count as one exit.
         let mut restart_positions = BTreeSet::new();
@@ -81,6 +87,7 @@ impl Restarts {
             let detail = format!("{} follows {exits} exits", task_name(task));
             trace.violate(Rule::RestartsAsAsked, detail);
         }
+
         // A global service gets its task at once on a node that was paused during the exit.
         if task.slot == 0 && facts.node_changed_at.get(&task.node_id) > Some(&last_exit) {
             return;
@@ -89,6 +96,7 @@ impl Restarts {
             .insert(task.id.clone(), last_exit + restart_delay(last));
     }
 
+    /// Checks that a restart has waited for its delay. An update or a rollback may cut that short.
     pub(super) fn judge_start(&self, task: &Task, facts: &Facts, trace: &mut Trace) {
         if self.delay_ends.get(&task.id) > Some(&Instant::now())
             && facts.revisions_of(task).len() == 1
@@ -152,14 +160,17 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         !is_current(task, &it.service)
             || it.service.spec().task().placement != task.spec().placement
     };
+
     let served = facts
         .slots_of(&service.id)
         .filter(|(_, tasks)| is_served(tasks, facts));
     let served = served.count() as u64;
     let is_surplus = |it: &Revision| replicas(&it.service).is_some_and(|scale| scale <= served);
+
     // Such a task could be replaced only on its own node, so a lost link must not restart it.
     let is_bound = matches!(revisions, [only] if only.requires_data()
         && matches!(volume_mounts(task.spec(), task.slot).as_slice(), [it] if only.is_state(it)));
+    // The leader may have decided just before the node changed again.
     let node_may = |is_cause: fn(&Node) -> bool| {
         facts.nodes.get(&task.node_id).is_none_or(|node| {
             is_cause(node) || facts.node_changed_at[&node.id].elapsed() < COMMIT_TIME_MAX
@@ -167,6 +178,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     };
     let node = facts.nodes.get(&task.node_id);
     let is_drained = node.is_some_and(|it| it.spec().availability() == Availability::Drain);
+
     let has_reason = match reason_of(task) {
         Some(("scale", _)) => {
             revisions.len() > 1
@@ -177,10 +189,13 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         Some(("stopped", _)) => is_stopped(service),
         Some(("rebalance", _)) => facts.last_rebalance > facts.created(task) && !is_bound,
         Some(("node-down", _)) => {
+            // A drain stops even a bound task, and does so on a down node too.
             node_may(|it| it.status().state() == State::Down) && (!is_bound || is_drained)
         }
         Some(("node-drained", _)) => node_may(|it| it.spec().availability() == Availability::Drain),
         _ => {
+            // An operator has deleted the task, its node has evicted it, an update has outdated it,
+            // or it is the surplus one of two tasks that serve.
             facts.deleted_tasks.contains(&task.id)
                 || facts.was_disturbed(&task.node_id, facts.created(task))
                 || revisions.iter().any(is_outdated)
@@ -199,6 +214,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
 /// Returns true if scaling down has stopped `task` and kept a slot in which nothing has started.
 /// Only data can justify that.
 fn spares_idle_slot(task: &Task, facts: &Facts) -> bool {
+    // The orchestrator may have chosen before the most recent reports.
     let is_settled = |task: &Arc<Task>| {
         let written_at = task.meta().updated_at.unwrap_or_default();
         time::now().seconds - written_at.seconds > 2
@@ -213,6 +229,7 @@ fn spares_idle_slot(task: &Task, facts: &Facts) -> bool {
                 .max()
                 .is_some_and(|state| state < TaskState::Starting)
     };
+
     let has_no_data = |it: &Revision| it.service.spec().task().container().mounts.is_empty();
     let served = facts
         .slots_of(&task.service_id)
@@ -226,6 +243,8 @@ fn spares_idle_slot(task: &Task, facts: &Facts) -> bool {
             .any(|(_, tasks)| is_idle(tasks))
 }
 
+/// Lists the services that are not at their scale, and the ended tasks that await a restart or
+/// deletion.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     for service in facts.services.values().filter(|it| !is_job(it)) {
         if !is_stopped(service) {
@@ -233,7 +252,9 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
         }
         survey_history(service, facts, backlog);
     }
+
     for task in facts.tasks.values().filter(|task| has_ended(task)) {
+        // A job's completed task is never told to stop, because it is the record of the completion.
         let is_result =
             task.job_iteration.is_some() && task.status().state() == TaskState::Complete;
         if facts.service_of(task).is_none() {
@@ -252,10 +273,14 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
         .slots_of(&service.id)
         .filter(|(_, tasks)| is_served(tasks, facts));
     let served = Vec::from_iter(served.map(|(slot, _)| slot));
+
+    // A held spec gets no task, so until its command succeeds only the old slots stay filled.
     let kept = facts
         .tasks_of(service)
         .filter(|it| is_held(service) && outlasts_hold(it, service, facts));
     let kept = BTreeSet::from_iter(kept.map(|task| &facts.life(task).slot));
+
+    // A global service needs a task on each node that can run it.
     let Some(scale) = replicas(service) else {
         for node in facts.nodes.values() {
             if !served.iter().any(|slot| slot.node_id == node.id)
@@ -273,6 +298,7 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
         }
         return;
     };
+
     let wanted = facts.tasks_of(service).filter(|task| is_wanted(task));
     let slots = BTreeSet::from_iter(wanted.map(|task| task.slot));
     let scale_min = if is_held(service) {
@@ -297,6 +323,8 @@ fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
     let is_former = version < service.previous_spec_version.unwrap_or_default().index
         && task.spec != service.previous_spec().task;
     let mut changes = facts.revisions_of(task).windows(2);
+
+    // Without its secret or network, the old spec cannot run either.
     task.desired_state != TaskState::Remove as i32
         && !is_former
         && !facts.needs_removed_secret(task.spec())
@@ -310,6 +338,7 @@ fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
         })
 }
 
+/// Lists the slots that keep more ended tasks than the history limit allows.
 fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
     let mut counts = BTreeMap::<_, u64>::new();
     for task in facts.tasks_of(service) {
@@ -318,15 +347,21 @@ fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
             .slot_of(task)
             .last()
             .map(|it| facts.life(it).created_at);
+
+        // The tasks that a stop has marked stay until the slot is filled again.
+        let last = facts.slot_of(task).last();
+        let is_suspended =
+            TaskFacts::is_suspended(task) && last.is_some_and(|it| TaskFacts::is_suspended(it));
+
         if has_ended(task)
             && facts.life(task).ended_at < trimmed_at
             && task.desired_state == TaskState::Shutdown as i32
             && !facts.orphaned.contains(&task.id)
-// The tasks that a stop has marked stay until the slot is filled again.
-&& !(TaskFacts::is_suspended(task) && facts.slot_of(task).last().is_some_and(|it| TaskFacts::is_suspended(it)))
+            && !is_suspended
         {
             let count = counts.entry(&facts.life(task).slot).or_default();
             *count += 1;
+            // A new leader counts the restart attempts from the stored tasks, so those stay too.
             let attempts = task.spec().restart().max_attempts;
             if *count > facts.history_limit.max(attempts + 1) + 1 {
                 let text = format!("{} keeps too many tasks", service_name(task));

@@ -45,6 +45,7 @@ struct Update {
 }
 
 impl Updates {
+    /// Judges the leader's verdict on an update, and notes when an update begins or ends.
     pub(super) fn judge_service(
         &mut self,
         old: &Service,
@@ -56,6 +57,7 @@ impl Updates {
         let state = new.update_status().state();
         let has_new_state = state != old.update_status().state();
         let has_new_spec = old.spec_version != new.spec_version;
+
         // An update that changes nothing retries a paused rollback. That is the client's decision.
         let is_retry = old.update_status().state() == UpdateState::RollbackPaused;
         let is_verdict =
@@ -67,9 +69,11 @@ impl Updates {
             let name = &new.spec().annotations().name;
             trace.violate(Rule::FailsAsAsked, format!("{name} is {state:?} {mistake}"));
         }
+
         if has_new_spec || (has_new_state && !is_unfinished(new)) {
             self.0.remove(&new.id);
         }
+        // The update to a held spec begins only when its release command has succeeded.
         if ((has_new_spec && !is_unfinished(old)) || (is_held(old) && !has_new_spec))
             && let Some(update) = Update::new(new, facts)
         {
@@ -91,6 +95,8 @@ impl Updates {
         if facts.created(task) > update.from {
             return;
         }
+
+        // An old task that stops for any other reason has interfered with the update.
         if matches!(reason_of(task), Some(("update" | "rollback", _))) {
             update.begin_slot(task, UpdateOrder::StopFirst, facts, hosts, trace);
         } else {
@@ -131,6 +137,7 @@ impl Updates {
 }
 
 impl Update {
+    /// Returns the update that the service begins now, if it is orderly.
     fn new(service: &Arc<Service>, facts: &Facts) -> Option<Update> {
         let tasks = Vec::from_iter(facts.tasks_of(service).filter(|task| is_wanted(task)));
         let slots = BTreeSet::from_iter(tasks.iter().map(|task| facts.life(task).slot.clone()));
@@ -146,6 +153,7 @@ impl Update {
                 .nodes
                 .values()
                 .all(|node| is_open(node) && has_platform(node, service));
+
         let config = match service.update_status().state() {
             UpdateState::RollbackStarted => service.spec().rollback,
             _ => service.spec().update,
@@ -196,6 +204,7 @@ impl Update {
                 format!("the slot of {} begins {what}", task_name(task)),
             )
         };
+
         // The retry of a slot whose first task was rejected does not wait for a turn.
         let busy = self
             .begun
@@ -205,6 +214,7 @@ impl Update {
         if new_tasks.len() <= 1 && (1..=busy.count() as u64).contains(&self.config.parallelism) {
             violate(Rule::KeepsPace, "before its turn");
         }
+
         // A new task that needs something of the old one cannot start first.
         let may_need_room = new_tasks
             .iter()
@@ -220,11 +230,14 @@ impl Update {
         if order != self.config.order() && !(order == UpdateOrder::StopFirst && may_need_room) {
             violate(Rule::KeepsPace, &format!("with {order:?}"));
         }
+
+        // A pause keeps only further slots from beginning, so a task from before it may go on.
         if let (Some(first), Some(at)) = (new_tasks.first(), self.must_stop_at(facts, hosts))
             && facts.life(first).created_at > at + COMMIT_TIME_MAX
         {
             violate(Rule::FailsAsAsked, "after too many failures");
         }
+
         self.begun.insert(slot.clone());
     }
 
@@ -246,20 +259,25 @@ impl Update {
     /// Returns when the managers learned of a failure within the slot's monitor period.
     fn failed_at(&self, slot: &Slot, facts: &Facts, hosts: &Hosts) -> Option<Instant> {
         let tasks = self.new_tasks(slot, facts);
+
+        // A rejected task is retried on other nodes before its slot has failed.
         let mut rejected = tasks
             .iter()
             .take_while(|it| it.status().state() == TaskState::Rejected);
         if let Some(last) = rejected.nth(REJECTIONS_MAX - 1) {
             return facts.life(last).ended_at;
         }
+
         let first = tasks.first()?;
         let (process, ended_at) = (process_of(hosts, first), facts.life(first).ended_at?);
         let run = process
             .healthy_at
             .map_or(Duration::ZERO, |at| ended_at - at);
+
         // A new leader cannot count a tolerated failure from which the slot has recovered.
         let is_remembered = Some(ended_at) > facts.elected_at
             || BAD_IMAGES.contains(&first.spec().container().image.as_str());
+        // Under a restart policy, exit code 0 may be the success of a one-off command.
         let may_have_succeeded =
             first.status().state() == TaskState::Complete && first.spec().restart.is_some();
         let has_failed = process.exited_at.is_some()
@@ -298,8 +316,10 @@ impl Update {
         });
         let is_tolerable = failed.count() <= self.tolerated_failures();
         let was_paused = matches!(old.update_status().state(), Paused | RollbackPaused);
+
         let mut networks = old.previous_spec().task().networks.iter();
-        // Another service may have taken a port of the previous spec, or that spec may be held.
+        // The update pauses instead if the previous spec may be unable to run: another service may
+        // have taken its port, its secret or network is gone, or its command may not have succeeded.
         let can_roll_back = old.previous_spec().endpoint == old.spec().endpoint
             && !facts.needs_removed_secret(old.previous_spec().task())
             && networks.all(|it| {
@@ -309,7 +329,9 @@ impl Update {
                     .is_some_and(|it| !it.pending_delete)
             })
             && command(old.previous_spec()).is_none();
+
         match (new.update_status().state(), self.config.failure_action()) {
+            // A paused update completes after all if every slot recovers.
             (Completed | RollbackCompleted, _) if !was_paused => self
                 .must_stop_at(facts, hosts)
                 .map(|_| "after too many failures"),
