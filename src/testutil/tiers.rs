@@ -16,16 +16,19 @@ fn mismatches(path: &str, code: &str) -> Vec<String> {
     let file_has_tier = path
         .split(['/', '.'])
         .any(|name| OTHER_TIERS.contains(&name));
+
     // The line that closes the module of a tier, while we are within that module.
     let mut tier_end = None;
     let mut is_test = false;
     let mut is_ignored = false;
     let mut found = Vec::new();
+
     for (number, line) in (1..).zip(code.lines()) {
         let text = line.trim_start();
         let module = text
             .strip_prefix("mod ")
             .and_then(|rest| rest.strip_suffix(" {"));
+
         if module.is_some_and(|name| OTHER_TIERS.contains(&name)) {
             tier_end.get_or_insert(line.replace(text, "}"));
         } else if tier_end.as_deref() == Some(line) {

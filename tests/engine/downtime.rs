@@ -326,6 +326,7 @@ mod bench {
         if !engine_available() || !Registry::available() {
             return;
         }
+
         let site = Site::start(setup, /* pull_seconds */ 15);
         // The test runner has left its line open.
         println!();
@@ -335,6 +336,8 @@ mod bench {
         for machine in [&site.manager, &site.worker] {
             machine.sh(&format!("docker pull {base}"));
         }
+
+        // Updates that succeed.
         for (case, flags, change) in [
             ("new variable", "", "--env-add A=1".to_owned()),
             ("new image", "", image("plain")),
@@ -350,6 +353,8 @@ mod bench {
             site.wait_replaced(2);
             report(case);
         }
+
+        // Updates that cannot succeed.
         let typo = format!("--image {}", site.registry.image("typo"));
         for (case, flags, change) in [
             ("mistyped tag", "", typo.as_str()),
@@ -369,6 +374,8 @@ mod bench {
             std::thread::sleep(WATCH_TIME);
             report(case);
         }
+
+        // Drains.
         for order in ["stop-first", "start-first"] {
             site.create(&format!("--update-order {order}"), &site.publish(order));
             site.drain(drain);

@@ -45,6 +45,7 @@ impl NodeMonitor {
         let stop = Arc::new(AtomicBool::new(false));
         let transitions = Arc::new(Mutex::new(Vec::<(String, String)>::new()));
         let (should_stop, history, ids) = (stop.clone(), transitions.clone(), ids.to_vec());
+
         let thread = std::thread::spawn(move || {
             while !should_stop.load(Ordering::Relaxed) {
                 for socket in &sockets {
@@ -52,6 +53,7 @@ impl NodeMonitor {
                     let Ok(states) = node_states(socket) else {
                         continue;
                     };
+
                     let mut history = history.lock().expect("not poisoned");
                     for id in &ids {
                         let state = states.iter().find(|(node_id, _)| node_id == id);
@@ -65,6 +67,7 @@ impl NodeMonitor {
                 std::thread::sleep(interval.max(POLL_INTERVAL));
             }
         });
+
         NodeMonitor {
             stop,
             transitions,

@@ -74,6 +74,7 @@ fn take_over(role: &str) {
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
     let containers = second_node.engine.wait_running(1, TIMEOUT);
+
     let print_preserved_state = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker

@@ -80,6 +80,7 @@ fn pair_appears_as_one_manager() {
 fn check_networks(pair: &Machine) {
     pair.sh("for name in used unused; do docker network create -d overlay $name; done");
     pair.sh("docker network create plain");
+
     pair.create_service("attached", "--network used");
     // Unlike the CLI, API clients refer to the `host` network by the ID that the Engine gave it.
     let spec = serde_json::json!({
@@ -94,12 +95,15 @@ fn check_networks(pair: &Machine) {
         pair.socket().display()
     ));
     pair.wait_output(LIST_RUNNING_SERVICES, "attached onhost pinned");
+
     let list = "docker network ls --format {{.Name}} | grep -v gwbridge | xargs";
     assert_eq!(pair.sh(list), "bridge host ingress none plain unused used");
     assert!(
         pair.sh("docker network inspect used -f {{.Containers}}")
             .contains("attached.1.")
     );
+
+    // The two kinds share their names, and are removed and pruned by the same commands.
     pair.assert_fails("docker network create unused", "already exists");
     pair.assert_fails("docker network create -d overlay plain", "already exists");
     pair.assert_fails("docker network rm used", "in use");

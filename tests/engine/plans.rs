@@ -375,6 +375,7 @@ impl Shop {
             .difference(&new)
             .count()
             .min(new.difference(&old).count());
+
         for (field, actual) in [
             ("servingBefore", old.len()),
             ("servingAfter", new.len()),
@@ -387,6 +388,7 @@ impl Shop {
         if planned["verb"] == "PLAN_VERB_REMOVE" {
             return Ok(());
         }
+
         let groups = planned["unplaced"].as_array().unwrap().iter();
         let unplaced: u64 = groups.map(|it| it["replicas"].as_u64().unwrap()).sum();
         let columns = "{{.DesiredState}}/{{.CurrentState}} {{.Name}}.{{.ID}}";
@@ -394,6 +396,7 @@ impl Shop {
             "docker service ps --no-trunc --format '{columns}' {name} | sed /^Shutdown/d
              docker service inspect -f '{{{{json .UpdateStatus}}}}' {name}"
         ));
+
         // A task whose data is on a lost host is not replaced, and keeps its last reported state.
         // Only swarmctl shows that it is still wanted.
         let wanted = self.sh(&format!(
@@ -405,6 +408,7 @@ impl Shop {
             .iter()
             .filter(|task| wanted.contains(task.as_str()))
             .count();
+
         let waiting = states.matches("/New").count() + states.matches("/Pending").count();
         if (waiting + stranded) as u64 != unplaced
             || states.matches("/Running").count() != new.len()

@@ -70,12 +70,14 @@ impl Shop {
             std::fs::write(shared.path().join(name), text).unwrap();
         }
         let tar = postgres::write_tar(shared.path());
+
         let lan = Lan::new();
         let server = Machine::start(&lan, Setup::Pair);
         server.sh(&format!(
             "docker swarm init; docker import {} postgres-test:1",
             tar.display()
         ));
+
         let writer = Writer::start(Client {
             host: lan.add_host(),
             servers: server.host.ip.to_string(),
@@ -86,6 +88,8 @@ impl Shop {
             backup: String::new(),
             shared,
         };
+
+        // The backup has only the first of two deploys.
         shop.deploy(1);
         shop.check("1");
         shop.backup = shop.server.sh(BACK_UP);

@@ -37,6 +37,7 @@ impl Site {
         if !engine_available() || !loop_device_available() {
             return None;
         }
+
         let mut site = Site {
             disks: Vec::new(),
             machines: Vec::new(),
@@ -47,6 +48,7 @@ impl Site {
             "--notify-command=cat >> {}",
             site.notifications.path().display()
         );
+
         for _ in 0..3 {
             let mut machine = Machine::prepare(&site.lan, setup);
             let mut state_dir = machine.engine.swarm_dir();
@@ -58,6 +60,7 @@ impl Site {
             machine.start_pair();
             site.machines.push(machine);
         }
+
         let (leader, followers) = site.machines.split_first()?;
         leader.sh("docker swarm init --advertise-addr 192.0.2.1");
         for follower in followers {

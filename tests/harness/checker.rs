@@ -36,6 +36,7 @@ pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
         }
         return Effect::Impossible;
     }
+
     // `Some(new state)` for a write whose precondition holds. `None` for any other call.
     let change = match (call.op, object) {
         (Op::Create { value }, None) => Some(Some(Observed {
@@ -53,6 +54,7 @@ pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
         }
         _ => None,
     };
+
     match (call.outcome, change) {
         (OpResult::Done | OpResult::Unknown, Some(next)) => Effect::Change(next),
         (OpResult::Rejected, None) => Effect::Nothing,
@@ -120,6 +122,8 @@ impl Calls {
     fn new(calls: &[Call]) -> Calls {
         let mut calls = calls.to_vec();
         calls.sort_by_key(|call| call.start_ns);
+
+        // Collect what the history reveals about each value.
         let committed = committed_values(&calls);
         let (mut values_in_preconditions, mut removed_incarnations) =
             (HashSet::new(), HashSet::new());
@@ -144,9 +148,12 @@ impl Calls {
                 Op::Create { .. } | Op::Read => {}
             }
         }
+
         let (indeterminate, determinate): (Vec<Call>, Vec<Call>) = calls
             .into_iter()
             .partition(|call| call.outcome == OpResult::Unknown);
+        // Each write of unknown outcome multiplies the search. Those that no call has observed are
+        // interchangeable, so the earliest one for each precondition is enough.
         let mut indeterminate_writes: HashMap<Precondition, Vec<Call>> = HashMap::new();
         let mut preconditions_with_unobserved_write = HashSet::new();
         for call in indeterminate {
@@ -169,6 +176,7 @@ impl Calls {
                 indeterminate_writes.entry(required).or_default().push(call);
             }
         }
+
         Calls {
             determinate,
             indeterminate_writes,

@@ -94,6 +94,7 @@ impl Engine {
             self.host.is_some() || is_isolated(),
             "the Engine would change this machine's firewall"
         );
+
         let config = self.dir.path().join("daemon.json");
         let log = std::fs::File::create(self.dir.path().join("log")).expect("create the log");
         let child = command_on(self.host.as_ref(), program("dockerd"))
@@ -115,6 +116,7 @@ impl Engine {
             .spawn()
             .expect("dockerd starts");
         self.child = Some(child);
+
         wait_for("the Docker Engine answers", TIMEOUT, || {
             let output = self.docker_output(&["version"]);
             if output.status.success() {

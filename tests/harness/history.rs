@@ -352,9 +352,11 @@ impl Caller {
             kind: [Kind::Config, Kind::Service][key as usize % 2],
             name: format!("{}-{key}", self.shared.name_prefix),
         };
+
         let start_ns = self.now_ns();
         let result = tokio::time::timeout(self.timeout, send(client, register)).await;
         let result = result.unwrap_or(Err(Failure::Unknown));
+        // A call without an answer may take effect at any later time, so it never ends.
         let (outcome, end_ns) = match &result {
             Ok(response) => (outcome_of(response), self.now_ns()),
             Err(Failure::NotFound | Failure::Conflict) => (OpResult::Rejected, self.now_ns()),
@@ -363,6 +365,7 @@ impl Caller {
                 (OpResult::Unknown, u64::MAX)
             }
         };
+
         if outcome == OpResult::Done {
             self.shared.acknowledged[self.manager].fetch_add(1, Ordering::Relaxed);
         }

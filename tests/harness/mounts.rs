@@ -56,6 +56,7 @@ pub fn run_with_read_only_dir(dir: &Path, command: &[&str]) -> Option<Output> {
         .args(command)
         .env_remove("SWARM_UNLOCK_KEY")
         .output();
+
     let lacks_privileges = |output: &Output| {
         output.status.code() == Some(EXIT_MOUNT_FAILED)
             || String::from_utf8_lossy(&output.stderr).contains("unshare")

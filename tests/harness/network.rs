@@ -146,12 +146,14 @@ impl Proxy {
         // Closed connections and those from the test itself have no owner. They use the member's
         // link to itself, which stays open.
         let from = owner.unwrap_or(self.member_index);
+
         let Ok(target) = TcpStream::connect(self.target).await else {
             return;
         };
         for stream in [&client, &target] {
             let _ = stream.set_nodelay(true);
         }
+
         let (client_in, client_out) = client.into_split();
         let (target_in, target_out) = target.into_split();
         let outbound = Direction::new(&self.links, from, self.member_index);

@@ -37,6 +37,7 @@ pub struct BackgroundJobs {
 /// until the result is dropped.
 pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> BackgroundJobs {
     use std::os::unix::process::CommandExt as _;
+
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd"));
     let programs = programs
         .parent()
@@ -45,6 +46,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
     let mut path: Vec<PathBuf> = vec![programs];
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     path.extend(std::env::split_paths(&inherited));
+
     // Use a file, because background processes would hold a pipe open.
     let log = dir.join(format!("recipe-{}.log", swarm_manager::api::ids::new_id()));
     let file = std::fs::File::create(&log).expect("the log file is created");
@@ -62,11 +64,13 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
         .process_group(0)
         .spawn()
         .expect("bash runs");
+
     let process_group = rustix::process::Pid::from_child(&child);
     let mut jobs = BackgroundJobs {
         process_group,
         output: String::new(),
     };
+
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     let status = super::wait_for("the commands end", BLOCK_TIMEOUT, || {
         child

@@ -238,6 +238,7 @@ impl Client {
     ) -> Result<Option<Stored>, Failure> {
         let state = Observed { value, ..old.state };
         let version = Some(Version { index: old.version });
+
         match (self, register.kind) {
             (Client::Grpc(mut control), Kind::Config) => {
                 let request = UpdateConfigRequest {

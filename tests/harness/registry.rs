@@ -34,6 +34,7 @@ impl Registry {
         );
         let text = format!("version: 0.1\nstorage: {storage}\nhttp: {{addr: ':5000'}}\n");
         std::fs::write(&config, text).expect("write the configuration");
+
         let program = which("docker-registry");
         let mut command = host
             .command(program.expect("docker-registry is missing; run `scripts/deps integration`"));
@@ -42,6 +43,7 @@ impl Registry {
         wait_for("the registry answers", TIMEOUT, || {
             host.get("http://127.0.0.1:5000/v2/")
         });
+
         if pull_seconds > 0 {
             let limit = format!(
                 "qdisc add dev eth0 root tbf rate {BYTES_PER_SECOND}bps burst 64k latency 100ms"
@@ -49,6 +51,7 @@ impl Registry {
             let output = host.command("tc").args(limit.split(' ')).output();
             stdout(output.expect("tc starts")).expect("limit the rate of the link");
         }
+
         Registry {
             _process: process,
             _dir: dir,

@@ -86,6 +86,8 @@ impl Watch {
                 acknowledged.insert(write, call);
             }
         }
+
+        // Check the events in their order, and strike off the writes that they deliver.
         let mut latest_start_ns = 0;
         for write in &self.writes {
             if !possible.contains(write) {
@@ -99,6 +101,8 @@ impl Watch {
                 latest_start_ns = latest_start_ns.max(call.start_ns);
             }
         }
+
+        // A write that is left was skipped, unless it may have come after the last event.
         acknowledged.retain(|_, call| call.end_ns < latest_start_ns);
         if !acknowledged.is_empty() {
             return Err(format!("a watch skipped writes: {acknowledged:?}"));
@@ -169,6 +173,7 @@ async fn read_stream(
 ) -> Result<(), Status> {
     let channel = swarm_manager::cli::connect::control_socket(socket).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+
     let entries = ["config", "service"].map(|kind| WatchEntry {
         kind: kind.to_owned(),
         action: WatchActionCreate as i32 | WatchActionUpdate as i32 | WatchActionRemove as i32,
@@ -182,6 +187,7 @@ async fn read_stream(
         include_old_object: false,
     };
     let (metadata, mut messages, _) = WatchClient::new(channel).watch(request).await?.into_parts();
+
     if let Some(watch) = current {
         watch.resumptions += 1;
     }
@@ -192,6 +198,7 @@ async fn read_stream(
         writes: Vec::new(),
         resumptions: 0,
     });
+
     for _ in 0..messages_max {
         let message = messages
             .message()

@@ -87,6 +87,7 @@ pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
     for _ in 0..applied {
         member.create_service();
     }
+
     let log = &mut member.stores.log;
     let state = HardState {
         commit: applied + 1,
@@ -106,6 +107,7 @@ pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
             .encode_to_vec(),
         ),
     };
+
     let entry = |index, kind, data: Vec<u8>| Entry {
         index,
         term: 1,
@@ -121,6 +123,7 @@ pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
             change.encode_to_vec(),
         ),
     ];
+
     log.append(&entries, Some(&state))
         .expect("append to the log");
     log.update_watermark().expect("update the watermark");

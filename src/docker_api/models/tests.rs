@@ -28,6 +28,7 @@ fn documents(schema: &Value) -> BoxedStrategy<Value> {
             .prop_map(Value::from)
             .boxed();
     }
+
     match schema {
         Value::String(text) if text.is_empty() => ".{1,6}".prop_map(Value::from).boxed(),
         Value::String(text) => match text.strip_prefix('$') {

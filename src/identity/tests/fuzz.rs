@@ -236,12 +236,14 @@ fn metadata_of_forwarded_calls() {
         })),
         ..Connection::local(CancellationToken::new())
     };
+
     // The first byte of each line is an index into `KEYS` in `decode_headers`.
     let seed = "\0true\n\x01node\n\x02cluster\n\x03swarm-manager\n\x04192.0.2.1:1\n\x05192.0.2.1:1";
     let seed = seed.as_bytes().to_vec();
     fuzz("metadata_of_forwarded_calls", vec![seed], |bytes| {
         let mut headers = decode_headers(bytes);
         let _ = forwarded::read(&headers);
+
         // A worker cannot influence the identity that the leader sees.
         forwarded::set_origin(&mut headers, &worker).unwrap();
         let origin = forwarded::read(&headers).unwrap();
@@ -251,6 +253,7 @@ fn metadata_of_forwarded_calls() {
         );
         assert_eq!(origin.units, [Role::Worker.organizational_unit()]);
         assert_eq!(origin.remote_addr, worker.remote_addr);
+
         forwarded::strip_metadata(&mut headers);
         assert_eq!(forwarded::read(&headers), None);
     });

@@ -199,6 +199,7 @@ mod tests {
     async fn count_reconnected(admission: Admission, backlog: Backlog) -> usize {
         const REGISTRATION_TIME: Duration = Duration::from_millis(10);
         const PATIENCE: Duration = Duration::from_secs(5);
+
         let leader = Arc::new(Mutex::new(()));
         let admission = Arc::new(admission);
         let mut nodes = tokio::task::JoinSet::new();
@@ -213,6 +214,7 @@ mod tests {
                         sleep(PATIENCE - ADMISSION_WAIT_MAX).await;
                         continue;
                     }
+
                     let _entry = backlog.enter();
                     let turn = leader.clone().lock_owned();
                     let registration = tokio::spawn(async move {

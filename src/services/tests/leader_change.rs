@@ -48,11 +48,14 @@ impl Scenario {
             }));
             service.job_status = Some(JobStatus::default());
         }
+
         world.put(service);
         if !self.is_job {
             world.advance(Duration::from_secs(1));
         }
         (self.event)(&world);
+
+        // After every step, no more tasks may run than the scenario allows.
         let steps = world.run_with_leader_changes(leader_changes, |world, step| {
             let tasks = world.tasks();
             let running: Vec<&Arc<Task>> = tasks

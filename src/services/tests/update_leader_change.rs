@@ -58,6 +58,7 @@ impl Scenario {
             order: self.order as i32,
             ..update_config()
         };
+
         let mut service = service("web");
         service.spec_version = Some(Version::default());
         let spec = service.spec.get_or_insert_default();
@@ -69,6 +70,7 @@ impl Scenario {
             failure_action: FailureAction::Pause as i32,
             ..config
         });
+
         spec.task = Some(Shared::new(TaskSpec {
             runtime: Some(Runtime::Container(ContainerSpec {
                 image: image.to_owned(),

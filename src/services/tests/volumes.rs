@@ -42,6 +42,7 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
         FakeGroup::new(1),
         ControlOptions::default(),
     );
+
     let result = match (command.name.as_str(), words.as_slice()) {
         ("placed", []) => return Ok(placed(world)),
         ("old-record", [name, slot, service, node_id]) => {
@@ -150,6 +151,7 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
         }
         _ => return Err(format!("wrong arguments for {}", command.name).into()),
     };
+
     world.advance(Duration::from_secs(60));
     world.take_trace();
     let lines = result.unwrap_or_else(|status| vec![format!("error: {}", status.message())]);

@@ -460,6 +460,7 @@ impl World {
                 }
                 _ => continue,
             };
+
             let name = self.name(task);
             let text = match change.action {
                 Action::Create => {
@@ -476,6 +477,7 @@ impl World {
                     )
                 }
             };
+
             let mark = if first { '+' } else { '|' };
             trace.push_str(&format!(
                 "{:>6.2}s {mark} {text}\n",

@@ -71,6 +71,7 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
     let description = node.description.get_or_insert_default();
     let resources = description.resources.get_or_insert_default();
     let engine = description.engine.get_or_insert_default();
+
     match argument.key.as_deref().unwrap_or_default() {
         "hostname" => description.hostname = value.to_owned(),
         "cpus" => resources.nano_cpus = value.parse::<i64>()? * 1_000_000_000,
@@ -166,6 +167,7 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
         });
         return Ok(());
     }
+
     let spec = service.spec.get_or_insert_default();
     let task = spec.task.get_or_insert_default();
     match argument.key.as_deref().unwrap_or_default() {
@@ -343,6 +345,7 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
         .resources
         .get_or_insert_with(ResourceRequirements::default);
     let reserved = resources.reservations.get_or_insert_default();
+
     match key {
         "cpus" => reserved.nano_cpus = value.parse::<i64>()? * 1_000_000_000,
         "memory" => reserved.memory_bytes = value.parse()?,

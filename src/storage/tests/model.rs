@@ -87,6 +87,7 @@ fn transaction(
         let annotations = object.spec.as_mut().unwrap().annotations.as_mut();
         let labels = [("tag".to_owned(), tag.to_owned())];
         annotations.unwrap().labels = labels.into();
+
         let stored = tx.get::<Service>(&id)?;
         let outcome = match (random.random_range(0..10), stored) {
             (0..6, None) => tx.create(object).map(|_| wrote = true),
@@ -121,12 +122,14 @@ fn transaction(
             (_, Some(_)) => tx.delete::<Service>(&id),
             (_, None) => Ok(()),
         };
+
         match outcome {
             // A rejected call has no effect and the transaction continues.
             Ok(()) | Err(StoreError::NameConflict) => {}
             Err(error) => return Err(error),
         }
     }
+
     match random.random_range(0..8) {
         0 => Err(StoreError::Rule("aborted")),
         _ => Ok(wrote),
@@ -183,6 +186,7 @@ async fn inject_fault(store: &TestStore, random: &mut StdRng, term: &mut u64) {
     for _ in 0..random.random_range(0..30) {
         tokio::task::yield_now().await;
     }
+
     match random.random_range(0..6) {
         0..2 => store.hold(),
         2..4 => store.release(),
@@ -203,6 +207,7 @@ async fn inject_fault(store: &TestStore, random: &mut StdRng, term: &mut u64) {
                     [(CREATE, Target::Service(service(&id, &name)))],
                 ));
             }
+
             store.proposer().add_to_history(entries.clone());
             store.apply(entries).unwrap();
             *term += 1;
@@ -254,6 +259,7 @@ async fn run_seed(seed: u64, transactions: u64) {
             }
         }
     }
+
     let found = store.view(|tx| tx.find::<Service>(By::All)).unwrap();
     let found: BTreeMap<_, _> = found
         .into_iter()

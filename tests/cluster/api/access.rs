@@ -57,6 +57,7 @@ impl goldenscript::Runner for Client {
         let line = REPEAT.replace_all(&line, |found: &regex::Captures| {
             vec![&found[2]; found[1].parse().unwrap()].join(",")
         });
+
         let (request, pointer) = line.split_once(" | ").unwrap_or((&*line, ""));
         let words: Vec<&str> = request.splitn(4, ' ').chain([""]).collect();
         let (status, body) = wait_for("no race with the allocator", TIMEOUT, || {
@@ -71,6 +72,7 @@ impl goldenscript::Runner for Client {
                 response => Ok(response),
             }
         });
+
         let body: Value = serde_json::from_str(&body).unwrap_or_default();
         let text = match body["message"].as_str() {
             Some(message) => message.rsplit("desc = ").next().unwrap().to_owned(),

@@ -90,11 +90,13 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
         libc::SYS_writev,
         libc::SYS_pwritev,
     ];
+
     let process = Path::new("/proc").join(pid.to_string());
     let target = |descriptor: u64| {
         let link = process.join("fd").join(descriptor.to_string());
         std::fs::read_link(link).unwrap_or_default()
     };
+
     let mut call_counts = BTreeMap::new();
     let (start, mut has_seen_raft) = (Instant::now(), false);
     while start.elapsed() < if has_seen_raft { duration } else { TIMEOUT } {
@@ -107,6 +109,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
             if !is_sync && !WRITES.contains(&call) {
                 continue;
             }
+
             let file = target(argument);
             if is_sync || file.starts_with(dir) {
                 has_seen_raft |= name == RAFT_THREAD;

@@ -57,6 +57,7 @@ fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
                 managers.insert(id.to_owned());
             }
         }
+
         if members == *expected && managers == *expected {
             Ok(())
         } else {

@@ -95,6 +95,7 @@ impl Writer {
         let last_ack_ms = Arc::new(AtomicU64::new(0));
         let (socket, label) = (node.socket(), label.to_owned());
         let (should_stop, task_last_ack_ms) = (stop.clone(), last_ack_ms.clone());
+
         let task = tokio::spawn(async move {
             let mut written = Vec::new();
             let (mut number, mut failures) = (0, Vec::new());
@@ -123,6 +124,7 @@ impl Writer {
             }
             (written, failures)
         });
+
         Writer {
             stop,
             task,

@@ -193,6 +193,7 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         incarnation: 0,
         value: 0,
     }];
+
     // Call N writes the value N, and starts and ends within 25 ns of the time 10 * N.
     for index in 1..=rng.random_range(2..8_u64) {
         let state = match object {
@@ -213,6 +214,7 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
             },
             _ => Op::Read,
         };
+
         let mut call = Call {
             op,
             outcome: OpResult::Done,
@@ -238,6 +240,7 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         }
         calls.push(call);
     }
+
     // In 30% of the histories, try to falsify one result.
     if rng.random_bool(0.3) {
         let index = rng.random_range(0..calls.len());

@@ -33,6 +33,7 @@ pub fn assert_linearizable(history: History) {
         count(|outcome| *outcome == OpResult::Rejected),
         count(|outcome| *outcome == OpResult::Unknown),
     );
+
     let started = Instant::now();
     for (key, calls) in &history.calls {
         if !is_linearizable(calls) {
@@ -42,6 +43,7 @@ pub fn assert_linearizable(history: History) {
             panic!("key {key} is not linearizable:\n{}", lines.join("\n"));
         }
     }
+
     let mut events = 0;
     let mut resumptions = 0;
     for watch in &history.watches {
@@ -70,6 +72,7 @@ async fn inject_fault(group: &mut Group) {
     };
     let leader = group.leader().await.unwrap_or(victim);
     let other = (victim + 1) % manager_count;
+
     match fault_choice {
         0 => group.kill_and_restart(victim).await,
         1 => group.kill_and_restart(leader).await,
@@ -98,6 +101,7 @@ async fn inject_fault(group: &mut Group) {
             tokio::time::sleep(duration).await;
         }
     }
+
     group.network().heal();
     tokio::time::sleep(FAULT_INTERVAL).await;
 }

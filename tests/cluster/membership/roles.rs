@@ -350,6 +350,7 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
                     }
                 }
             };
+
             let now = std::time::Instant::now();
             assert!(now < deadline, "config-{index}: {failure}");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;

@@ -132,6 +132,7 @@ impl CrashTarget {
         self.node.kill();
         kill_at_failpoint(&mut self.node, point, hit);
         self.node.spawn();
+
         // The failpoint may fire during startup, or just after it.
         if self.node.wait_ready_or_exit()
             && let Ok(channel) = self.node.try_channel().await
@@ -142,6 +143,7 @@ impl CrashTarget {
                 caller.await.unwrap();
             }
         }
+
         let status = self.node.wait_exit();
         assert_eq!(
             status.signal(),
@@ -150,6 +152,8 @@ impl CrashTarget {
             self.node.read_log()
         );
         assert_store_consistent(&self.node, &context);
+
+        // After a restart without the failpoint, every acknowledged write is there.
         self.node.env.clear();
         self.node.start_and_wait_ready();
         let stored_names = config_names(&self.node).await;

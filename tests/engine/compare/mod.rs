@@ -69,6 +69,7 @@ async fn compare(case: &Case, engine: &Side, ours: &Side) -> Option<String> {
         "{}: a manager is unavailable:{details}",
         case.name
     );
+
     let known_difference = DIFFERENCES
         .iter()
         .find(|difference| difference.case == case.name);
@@ -79,9 +80,11 @@ async fn compare(case: &Case, engine: &Side, ours: &Side) -> Option<String> {
         return (!has_listed_codes)
             .then(|| format!("{}: not as listed, {reason}:{details}", case.name));
     }
+
     if engine_code != our_code || (engine_result.is_ok() && engine_result.ok() != our_result.ok()) {
         return Some(format!("{}: differs:{details}", case.name));
     }
+
     let expected = case.expected_error?;
     let both_match = texts.iter().all(|message| message.contains(expected));
     (!both_match).then(|| {

@@ -127,12 +127,14 @@ pub fn clusters(clusters: Vec<Cluster>, objects: &mut LastObjects) -> String {
         };
         let (before, after) = (tokens(&objects.cluster), tokens(cluster));
         objects.cluster = cluster.clone();
+
         let spec = cluster.spec.clone().unwrap_or_default();
         let mut annotations = spec.annotations.unwrap_or_default();
         // Only swarmd gives a new cluster this label.
         annotations.labels.remove(AFFINITY_LABEL);
         let ca_config = spec.ca_config.unwrap_or_default();
         let root_ca = cluster.root_ca.clone().unwrap_or_default();
+
         format!(
             "{} {} history {:?} pool {:?}/{} port {} blacklist {} worker token new {} manager token new {} \
              keys shown {:?}",

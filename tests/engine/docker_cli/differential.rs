@@ -64,6 +64,7 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
             .current_dir(STACKS)
             .output()
             .unwrap();
+
         if output.status.code() != expected_code.parse().ok() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let stderr = stderr.trim().lines().last().unwrap_or_default();
@@ -75,6 +76,7 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
             ));
         }
     }
+
     observations
         .lock()
         .iter()

@@ -25,6 +25,7 @@ impl Client {
         manager.flags.push(listen);
         manager.start_and_wait_ready();
         wait_output(&manager, "docker node ls --format {{.Status}}", "Ready");
+
         let write = |name, text| std::fs::write(manager.dir.path().join(name), text).unwrap();
         write("env", "# comment\n\nFROM_FILE=a b\nUNSET\n");
         // The credentials are `user:pass` in base64.
@@ -32,6 +33,7 @@ impl Client {
             "config.json",
             r#"{"auths": {"registry.example": {"auth": "dXNlcjpwYXNz"}}}"#,
         );
+
         let mut client = Client {
             manager,
             program,

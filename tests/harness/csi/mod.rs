@@ -220,6 +220,7 @@ impl Endpoint {
                 let node_id = node.to_owned();
                 constant(http, NodeInfo { node_id }).await
             }
+
             "Controller/CreateVolume" => {
                 let call = |request| self.call(Call::Create, "", |disks| disks.create(request));
                 unary(http, call).await
@@ -242,6 +243,7 @@ impl Endpoint {
                 };
                 unary(http, call).await
             }
+
             "Node/NodeStageVolume" if is_staging_only => {
                 let dir = &self.disks_dir;
                 let call =

@@ -235,6 +235,7 @@ impl Writer {
                 conf_state: None,
             },
         );
+
         let membership = Some(ClusterSnapshot {
             members: self.members.clone(),
             removed: Vec::new(),
@@ -247,6 +248,7 @@ impl Writer {
             }
             .encode_to_vec(),
         );
+
         let voters = self.members.iter().map(|member| member.raft_id).collect();
         let conf_state = Some(raftpb::ConfState {
             voters,
@@ -262,6 +264,7 @@ impl Writer {
             metadata,
         }
         .encode_to_vec();
+
         let file = snappb::Snapshot {
             crc: Some(crc32c::crc32c(&data)),
             data: Some(data),

@@ -57,6 +57,7 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
         },
         "draining",
     );
+
     let mut service = service("web");
     configure(service.spec.get_or_insert_default());
     if tasks.contains("last-good") {
@@ -79,6 +80,7 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
             .created_at
             .insert(NOW)
             .seconds -= age;
+
         let mut delay = Duration::ZERO;
         for word in text.split(' ') {
             if let Some((observed, desired)) = word.split_once('/') {
@@ -112,9 +114,11 @@ fn step(configure: fn(&mut ServiceSpec), request: Request, tasks: &str) -> Strin
                 }
             }
         }
+
         TaskFacts::edit(&mut task, |facts| facts.own_delay = Some(delay));
         source.add(task);
     }
+
     let slot = Slot::read(&source, &service, key).unwrap();
     match next(&source, &slot, &input).unwrap() {
         Step::Change(changes) => Vec::from_iter(changes.iter().map(describe_change)).join(", "),

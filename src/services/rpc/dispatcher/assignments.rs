@@ -1114,6 +1114,7 @@ mod tests {
                 })
                 .collect();
         }
+
         if !matches!(style, ReferenceStyle::Container) {
             let reference = |kind: ResourceType, id: &&str| ResourceReference {
                 resource_id: (*id).to_owned(),
@@ -1125,6 +1126,7 @@ mod tests {
             spec.resource_references
                 .push(reference(ResourceType::Volume, &"volume"));
         }
+
         spec.runtime = Some(Runtime::Container(container));
         Task {
             id: id.to_owned(),

@@ -59,6 +59,7 @@ impl Script {
         let options = ControlOptions::default();
         let control =
             ControlService::new(world.store.store(), security, FakeGroup::new(1), options);
+
         for (name, ingress) in [("ingress", true), ("front", false), ("back", false)] {
             let mut network = Network {
                 id: name.to_owned(),
@@ -71,6 +72,7 @@ impl Script {
             spec.annotations.get_or_insert_default().name = name.to_owned();
             world.put(network);
         }
+
         let mut script = Script {
             world,
             control,
@@ -142,6 +144,7 @@ impl Script {
                 None => objects::set_service_key(&mut service, argument)?,
             }
         }
+
         let spec = service.spec;
         let Some(meta) = service.meta else {
             let request = Request::new(CreateServiceRequest { spec });
@@ -166,6 +169,7 @@ impl Script {
             .store
             .view(|view| view.find::<Service>(By::All))?;
         services.sort_by_key(|service| service.spec().annotations().name.clone());
+
         for service in services {
             text += &service.spec().annotations().name;
             if let Some(status) = service
@@ -175,6 +179,7 @@ impl Script {
             {
                 write!(text, " {:?}: {}", status.state(), status.message)?;
             }
+
             for task in self
                 .tasks_of(&service)?
                 .iter()

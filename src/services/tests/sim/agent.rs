@@ -111,6 +111,8 @@ impl Agent {
         if !self.with_host(|host| host.reaches_manager) {
             return None;
         }
+
+        // Register, and resume the last session if the leader still has it.
         let dispatcher = self.route.connect().await?;
         let outages = self.with_host(|host| host.outages);
         let request = self.request(self.with_host(|host| SessionRequest {
@@ -132,6 +134,8 @@ impl Agent {
         let mut heartbeat_at = Instant::now();
         while self.with_host(|host| host.outages) == outages {
             let session_id = session_id.clone();
+
+            // Send all pending reports before waiting for anything.
             let updates = self.with_host(Host::take_reports);
             if !updates.is_empty() {
                 let request = self.request(UpdateTaskStatusRequest {
@@ -141,6 +145,7 @@ impl Agent {
                 call!(dispatcher, Rpc::update_task_status(request)).ok()?;
                 continue;
             }
+
             let ids = self.with_host(|host| std::mem::take(&mut host.mounts.reports));
             if !ids.is_empty() {
                 let unpublished = true;
@@ -154,6 +159,7 @@ impl Agent {
                 call!(dispatcher, Rpc::update_volume_status(request)).ok()?;
                 continue;
             }
+
             tokio::select! {
                 biased;
                 () = self.wake.notified() => {}
@@ -170,6 +176,7 @@ impl Agent {
                 }
             }
         }
+
         // The host has vanished without closing its streams.
         let _ = timeout(KEEPALIVE_TIMEOUT, self.wait_until_online()).await;
         None
@@ -224,6 +231,7 @@ fn describe(host: &Host) -> NodeDescription {
         })
     });
     let gpus = 0..host.cpus.min(GPUS_MAX);
+
     NodeDescription {
         hostname: host.hostname.clone(),
         platform: Some(Platform {

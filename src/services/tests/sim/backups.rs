@@ -124,6 +124,7 @@ async fn accept_volumes(sim: &Simulation, allow_empty: bool) -> ScriptResult<()>
 
 async fn run_verb(sim: &mut Simulation, verb: &str) -> ScriptResult<String> {
     let control = sim.managers.control.clone();
+
     match verb {
         "create" => sim.archive.backup = sim.managers.store.proposer().history(),
         "restore" if sim.archive.backup.is_empty() => return Ok("no backup".to_owned()),

@@ -213,10 +213,13 @@ pub(super) fn judge_start(task: &Task, disks: &mut Disks, hosts: &Hosts, trace: 
         let mut mounts = task.spec().container().mounts.iter();
         mounts.any(|mount| mount.target == attachment.target && !mount.readonly)
     };
+
     for own in &task.volumes {
         let Some(volume) = hosts[&task.node_id].mounts.published(&own.id) else {
             continue;
         };
+
+        // A replica's data is on the member of the group that it has used before.
         let is_replica = task.slot > 0 && task.job_iteration.is_none();
         if is_replica
             && own.source.starts_with("group:")
@@ -225,6 +228,7 @@ pub(super) fn judge_start(task: &Task, disks: &mut Disks, hosts: &Hosts, trace: 
             let detail = format!("{} starts without {old}", task_name(task));
             trace.violate(Rule::KeepsMember, detail);
         }
+
         let access = volume.access_mode.clone().unwrap_or_default();
         let is_single_node = access.scope() == Scope::SingleNode;
         let excludes = |other: &Task, theirs: &VolumeAttachment| match access.sharing() {
@@ -233,6 +237,8 @@ pub(super) fn judge_start(task: &Task, disks: &mut Disks, hosts: &Hosts, trace: 
             Sharing::OneWriter => writes_to(task, own) && writes_to(other, theirs),
             Sharing::ReadOnly | Sharing::All => false,
         };
+
+        // The managers may hand on the volume of a task that they have given up, although it runs.
         for other in live_containers(hosts).map(|container| &*container.task) {
             let is_given_up = |task: &Task| disks.given_up_tasks.contains(&task.id);
             let mut shared = other.volumes.iter().filter(|theirs| theirs.id == own.id);
@@ -292,9 +298,12 @@ impl Driver {
             Fault::Late => LATE_CALL_TIME,
             Fault::None | Fault::Lose => CALL_TIME,
         };
+
         if !self.model.lock().disks.busy.insert(disk.clone()) {
             return Err(CallError::Uncertain("a call is in progress".to_owned()));
         }
+
+        // The call takes effect in a task of its own, so it goes on if its caller gives up or dies.
         let model = self.model.clone();
         let running = tokio::spawn(async move {
             sleep(duration).await;
@@ -308,6 +317,7 @@ impl Driver {
             model.disks.busy.remove(&disk);
             effect(model, &disk, node_id)
         });
+
         match running.await {
             Ok(result) if fault != Some(Fault::Lose) => Ok(result),
             Ok(_) => Err(CallError::Uncertain("connection reset".to_owned())),

@@ -21,6 +21,8 @@ pub(super) async fn begin(sim: &Simulation, drain: DrainNodeRequest) -> Result<(
     let is_drained = || -> Result<bool> {
         Ok(Operator(sim).node(&id)?.spec().availability() == Availability::Drain)
     };
+
+    // Tell the oracle first, because it judges the drain's commit before the call returns.
     let was_drained = is_drained()?;
     {
         let drains = &mut sim.model.lock().oracle.facts.preparing_drains;
@@ -30,6 +32,7 @@ pub(super) async fn begin(sim: &Simulation, drain: DrainNodeRequest) -> Result<(
             running.force |= drain.force;
         }
     }
+
     let response = Nodes::drain_node(&sim.managers.control, request(drain.clone())).await?;
     let Some(refusal) = response.into_inner().refusal else {
         if drain.start_first {
@@ -41,6 +44,8 @@ pub(super) async fn begin(sim: &Simulation, drain: DrainNodeRequest) -> Result<(
         }
         return Ok(());
     };
+
+    // A forced drain is never refused, and a refusal leaves the node as it was.
     if drain.force || is_drained()? {
         sim.violate(Rule::ReportsDrain, &refusal.reason);
     }

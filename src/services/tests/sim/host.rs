@@ -300,6 +300,7 @@ impl Container {
             } else {
                 spec.args.first().unwrap_or(&spec.image).as_str()
             };
+
         let is_attached = self.is_attached(host.addresses);
         let lacks_service =
             needed_service(task.spec()).is_some_and(|name| !host.reachable_services.contains(name));
@@ -310,7 +311,9 @@ impl Container {
             .volumes
             .iter()
             .all(|it| host.mounts.published(&it.id).is_some());
+
         match self.phase {
+            // An order to stop comes before anything else.
             Phase::Preparing | Phase::Prepared if stops_now => self.end(TaskState::Shutdown, ""),
             Phase::Prepared if self.must_stop() => {}
             Phase::Starting | Phase::Running if stops_now => {
@@ -323,6 +326,8 @@ impl Container {
                     self.until = self.until.min(exits_at);
                 }
             }
+
+            // A prepared container starts once it has its volumes and has been told to run.
             Phase::Preparing | Phase::Prepared if !has_volumes => self.until = None,
             Phase::Preparing if self.until.is_none() => {
                 self.until = Some(Instant::now() + STEP_TIME)
@@ -347,6 +352,8 @@ impl Container {
                 self.lacks_secret = secrets.any(|it| !host.files.contains_key(&it.secret_id));
             }
             Phase::Starting if self.lacks_secret => self.end(TaskState::Failed, "secret not found"),
+
+            // All other steps happen when the time of the phase is up.
             _ if !is_due => {}
             Phase::Preparing if !is_attached && self.since.elapsed() < ATTACHMENT_TIMEOUT => {
                 self.until = Some(Instant::now() + STEP_TIME)
@@ -362,6 +369,8 @@ impl Container {
                 self.enter(Phase::Prepared, None);
                 self.report(TaskState::Ready, "");
             }
+
+            // The program decides whether the container becomes healthy, and how it ends.
             Phase::Starting if program == "unhealthy" => {
                 self.end(TaskState::Failed, "unhealthy container")
             }
@@ -618,6 +627,7 @@ impl Host {
     /// Applies assignments. The container of a task that is no longer assigned stops in the
     /// background, and delays no other.
     pub(super) fn assign(&mut self, message: AssignmentsMessage) {
+        // A complete message withdraws everything that it does not list.
         if message.r#type == assignments_message::Type::Complete as i32 {
             self.files.clear();
             for container in &mut self.containers {
@@ -625,6 +635,7 @@ impl Host {
                 container.is_reported = false;
             }
         }
+
         for change in message.changes {
             let action = change.action();
             let is_removal = action == AssignmentAction::Remove;
@@ -644,6 +655,7 @@ impl Host {
                 }
                 None => continue,
             };
+
             let task: Arc<Task> = Arc::from(task);
             match self.containers.iter_mut().find(|it| it.task.id == task.id) {
                 Some(container) if is_removal => container.is_assigned = false,
@@ -666,6 +678,7 @@ impl Host {
                 None => self.accept(task),
             }
         }
+
         if self.has_engine_delays {
             let stopped = self.containers.iter_mut().filter(|it| it.must_stop());
             stopped.for_each(Container::delay_stop);
@@ -700,6 +713,7 @@ impl Host {
             env: task.spec().container().env.clone(),
             task,
         };
+
         match container.status.state() {
             state if state > TaskState::Running => {}
             _ if container.must_stop() && self.has_engine_delays => {
@@ -725,6 +739,7 @@ impl Host {
     pub(super) fn step(&mut self, trace: &mut Trace) -> Option<Arc<Task>> {
         self.containers
             .retain(|it| it.is_assigned || it.phase != Phase::Ended);
+
         let mut used_ports = self.foreign_ports.clone();
         used_ports.extend(self.live_containers().flat_map(|it| host_ports(&it.task)));
         let surroundings = Surroundings {
@@ -735,6 +750,7 @@ impl Host {
             broken_revisions: &self.broken_revisions,
             reachable_services: &self.reachable_services,
         };
+
         for container in &mut self.containers {
             while container.phase != Phase::Ended {
                 let before = container.phase;
@@ -742,11 +758,14 @@ impl Host {
                 if container.phase == before {
                     break;
                 }
+
                 self.wake_agent.notify_one();
                 if container.phase == Phase::Ended && !container.must_stop() {
                     self.exited_services
                         .insert(service_name(&container.task).to_owned());
                 }
+
+                // Keep what the oracle needs to know after the container is gone.
                 let process = self.processes.entry(container.task.id.clone()).or_default();
                 match (before, container.phase) {
                     (_, Phase::Prepared) => process.was_prepared = true,
@@ -757,6 +776,7 @@ impl Host {
                     }
                     _ => {}
                 }
+
                 let name = task_name(&container.task);
                 trace.log(format_args!("{}: {name} {:?}", self.id, container.phase));
                 if container.phase == Phase::Starting {

@@ -154,6 +154,8 @@ impl Managers {
         self.kill_leader().await;
         // The hosts receive what the lost leader has sent.
         sleep(Duration::from_secs(1)).await;
+
+        // Replay the backup to a new oracle too, so that it knows only what the new store knows.
         let store = TestStore::on_tmpfs();
         store.lose_leadership();
         let mut oracle = Oracle::new(&store);
@@ -174,6 +176,8 @@ impl Managers {
             host_id,
         ));
         self.model.lock().oracle = oracle;
+
+        // Pause the cluster before any leader service runs.
         store.lead(self.raft_term);
         begin_restore(&store, host_id)
             .await
@@ -219,6 +223,7 @@ impl Managers {
         self.elected_at = Instant::now();
         self.store.lead(self.raft_term);
         self.store.hold();
+
         let cancel = CancellationToken::new();
         let term = Term {
             raft_term: self.raft_term,
@@ -227,6 +232,7 @@ impl Managers {
             node_id: MANAGER_ID.to_owned(),
             cancel: cancel.clone(),
         };
+
         let commits = commit_proposals(
             self.store.clone(),
             self.commit_time.subscribe(),
@@ -236,6 +242,7 @@ impl Managers {
         self.model.lock().oracle.observe_election();
         let surveys = survey_periodically(self.model.clone(), self.allocator.clone());
         self.spawn(&cancel, surveys);
+
         let (services, model) = (self.leader_services(), self.model.clone());
         let task = tokio::spawn(async move {
             if let TermEnd::Failed { service, reason } = run_term(&term, &services).await {

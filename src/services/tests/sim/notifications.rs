@@ -59,6 +59,7 @@ impl Cluster {
         let mut events = Vec::new();
         for _ in 0..duration.as_secs() / POLL_INTERVAL.as_secs() {
             self.run(&format!("wait {}s", POLL_INTERVAL.as_secs()));
+
             let (now, store) = (self.now(), &self.runner.sim.managers.store);
             let mut observation = Observation::new(Role::Follower);
             let problems = store.view(|view| diagnose_store(view, now.wall.seconds));
@@ -67,6 +68,8 @@ impl Cluster {
                 .findings
                 .retain(|it| it.severity() > Severity::Note);
             observation.recorded = store.view(stored::read);
+
+            // Every manager sees the findings, but only the leader reads the rollbacks.
             for (index, decider) in self.deciders.iter_mut().enumerate() {
                 let mut observation = observation.clone();
                 if index == self.leader {
@@ -75,9 +78,11 @@ impl Cluster {
                 }
                 events.extend(decider.step(observation, now));
             }
+
             let open = self.deciders[self.leader].open_findings();
             self.runner.runtime.block_on(stored::write(store, open));
         }
+
         let describe = |event| match event {
             Event::Appeared(finding) => format!("{} {}", finding.check, finding.subject),
             Event::Cleared(finding) => format!("cleared {} {}", finding.check, finding.subject),

@@ -155,8 +155,10 @@ impl Operator<'_> {
                     .violate(Rule::KeepsRequests, format!("{what} was accepted"));
             }
         };
+
         let service = self.service(name)?;
         expect_refusal("a name in use", self.create(service.spec().clone()).await);
+
         let change_mode = |spec: &mut ServiceSpec| {
             spec.mode = Some(match spec.mode {
                 Some(Mode::Global(_)) => Mode::Replicated(Default::default()),
@@ -164,6 +166,7 @@ impl Operator<'_> {
             });
         };
         expect_refusal("another mode", self.update(name, change_mode).await);
+
         if !service.spec().task().container().secrets.is_empty() {
             let mut spec = service.spec().clone();
             container_mut(&mut spec).secrets[0].secret_id = "missing".to_owned();
@@ -172,6 +175,8 @@ impl Operator<'_> {
                 self.send_update(&service, spec, Rollback::None).await,
             );
         }
+
+        // Try the removal only if the node is certain to stay ready during the request.
         let node = self.node("n1")?;
         let has_session = self.0.model.lock().host("n1").has_session();
         if has_session
@@ -274,6 +279,7 @@ impl Operator<'_> {
             index: 0,
             time: Some(time::from_system(time::system_now() - ago)),
         });
+
         let (before, at) = (
             self.0.managers.store.applied(),
             ago.map(|ago| Instant::now() - ago),
@@ -281,6 +287,7 @@ impl Operator<'_> {
         let answer =
             History::restore_history(&self.0.managers.control, request(what.clone())).await;
         let answer = answer.map(|response| response.into_inner().obstacles.pop());
+
         let Model { oracle, trace, .. } = &mut *self.0.model.lock();
         let restore = Restore {
             request: what,
@@ -295,6 +302,7 @@ impl Operator<'_> {
         if restore.request.prune {
             oracle.facts.last_pruning = oracle.facts.now;
         }
+
         match answer? {
             Some(obstacle) => Err(Status::failed_precondition(obstacle)),
             None => Ok(()),

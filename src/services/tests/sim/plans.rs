@@ -109,6 +109,7 @@ impl Case {
             Some(count) => group::members(&vec![true; count]),
             None => vec![group::member(1, MANAGER_ID, true)],
         };
+
         let mut services: Vec<(String, Vec<Argument>)> = Vec::new();
         let kind = match word(args)? {
             "deploy" => {
@@ -136,6 +137,7 @@ impl Case {
             other => return Err(format!("unknown action: {other}").into()),
         };
         args.reject_rest()?;
+
         Ok(Case {
             action: PlanAction {
                 kind: Some(kind),
@@ -200,6 +202,7 @@ impl Case {
     async fn carry_out(&self, sim: &Simulation) -> Truth {
         let store = sim.managers.store.store();
         let before = census(sim);
+
         let result = match self.action.kind.as_ref().expect("an action") {
             Kind::Deploy(_) => self.deploy(&sim.managers.control, &store).await,
             Kind::Drain(drain) => drains::begin(sim, drain.clone()).await,
@@ -210,6 +213,8 @@ impl Case {
                 Ok(())
             }
         };
+
+        // Sample the hosts until the store has stopped changing.
         let mut fewest = BTreeMap::from_iter(
             before
                 .iter()
@@ -227,6 +232,8 @@ impl Case {
                 changed_at = Instant::now();
             }
         }
+
+        // A drain that began and did not finish counts as refused.
         let mut is_refused = result.is_err();
         if let Some(Kind::Drain(drain)) = &self.action.kind {
             let status = store
@@ -234,6 +241,7 @@ impl Case {
                 .expect("read the drain");
             is_refused |= status.is_some_and(|status| status.state() != State::Done);
         }
+
         Truth {
             before,
             after: census(sim),
@@ -280,12 +288,14 @@ async fn deploy_service(
             _ => edit_spec(&mut service, setting).expect("a valid setting"),
         }
     }
+
     if stored.is_none() {
         let creation = CreateServiceRequest { spec: service.spec };
         return Control::create_service(control, request(creation))
             .await
             .map(drop);
     }
+
     let update = UpdateServiceRequest {
         service_version: service.meta().version,
         service_id: service.id,
@@ -499,6 +509,7 @@ fn render(report: &PlanReport) -> String {
         }
         lines.extend(plan.warnings.iter().map(|text| format!("  ! {text}")));
     }
+
     for object in &report.objects {
         lines.push(format!(
             "{:?} {} {}",
@@ -507,6 +518,7 @@ fn render(report: &PlanReport) -> String {
             object.name
         ));
     }
+
     if !report.refusal.is_empty() {
         lines.push(format!("refused: {}", report.refusal));
     }
@@ -519,6 +531,7 @@ fn render(report: &PlanReport) -> String {
             .iter()
             .map(|text| format!("before: {text}")),
     );
+
     lines.push(format!(
         "unchanged={} fails={}",
         report.unchanged_services, report.fails
@@ -585,6 +598,8 @@ mod counted {
         let mut script =
             "cluster hosts={3|3|4}\nnetwork small subnet=1\nvolume create one\n".to_owned();
         let mut deploy = "deploy".to_owned();
+
+        // Most services exist before the plan, which changes or prunes them. It creates the others.
         let count = rng.random_range(1..=4);
         for (name, settings, changes) in SERVICES.choose_multiple(rng, count) {
             let rollout = if *name == "setup" { "" } else { ROLLOUT };
@@ -601,12 +616,14 @@ mod counted {
             };
             deploy += &format!(" {name} {changes}");
         }
+
         script += "wait 30s\n{|||||pause n3\n|force-drain n3\nwait 150s\n|power-off n3\nwait 150s\n}plan ";
         script += match rng.random_range(0..4) {
             0 => "{drain|drain|force-drain|start-first-drain} {n1|n2}",
             1 => "lose {n1|n2|n1 n2}",
             _ => deploy.as_str(),
         };
+
         let script = choose(script, rng);
         let lines = script
             .lines()

@@ -231,6 +231,8 @@ async fn converge(sim: &mut Simulation) -> String {
         if shortfalls.is_empty() || sim.verdict().is_err() {
             return remedies;
         }
+
+        // Ask doctor only about a shortfall that has stayed the same for several rounds.
         stuck_rounds.retain(|shortfall, _| shortfalls.contains(shortfall));
         for shortfall in shortfalls {
             let name = shortfall.0.clone();
@@ -247,6 +249,7 @@ async fn converge(sim: &mut Simulation) -> String {
             }
         }
     }
+
     sim.violate(Rule::Recovers, format!("{:?}", stuck_rounds.keys()));
     remedies
 }
@@ -257,6 +260,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
     let Ok(service) = Operator(sim).service(name) else {
         return Ok(String::new());
     };
+
     let findings = doctor::consult(sim, name);
     if let Some(problem) = findings
         .iter()
@@ -272,10 +276,12 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         }
         return doctor::follow(sim, problem).await;
     }
+
     let has_finding = |check: &str| findings.iter().any(|it| it.finding.check == check);
     if has_finding("restarts_exhausted") && !has_exited(name, &sim.model.lock()) {
         sim.violate(Rule::KeepsAttempts, name);
     }
+
     // A paused update leaves slots empty or, with start-first, filled twice.
     let is_paused = is_paused(&service);
     // An update that has tolerated a failure leaves an old task once the attempts are used up.
@@ -290,6 +296,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
             })
         )
     });
+
     if has_finding("restarts_exhausted")
         || (has_limited_attempts && advises_retry)
         || (is_paused && has_finding("update_blocked") && !has_finding("tasks_pending"))
@@ -299,6 +306,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
         Operator(sim).force_update(name).await?;
         return Ok(format!("force {name}\n"));
     }
+
     // The advice for a task that no node can take is to add a node or relax the constraints.
     let Some(problem) = findings
         .iter()
@@ -313,6 +321,7 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
             .await?;
         return Ok(format!("{}: activate {id}\n", problem.finding.check));
     }
+
     if has_room(&service, &sim.model.lock()) {
         return Ok(String::new());
     }
@@ -424,6 +433,7 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
     let tasks: Vec<&Task> = tasks
         .filter(|task| task.service_id == service.id && is_wanted(task))
         .collect();
+
     if let Some(task) = tasks
         .iter()
         .find(|task| task.status().state() < TaskState::Running)
@@ -435,12 +445,14 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
         };
         return Some(format!("{slot} does not start: {}", task.status().err));
     }
+
     if is_held(service) {
         return Some("is held".to_owned());
     }
     if is_job(service) {
         return None;
     }
+
     // A removed node keeps its containers, and a paused one its tasks of global services. So does
     // every node while none has the platform.
     let can_run = eligible_nodes(service, model).next().is_some();
@@ -453,11 +465,13 @@ fn shortfall(service: &Service, model: &Model) -> Option<String> {
     let containers: Vec<_> = live_containers(&model.hosts)
         .filter(|it| it.task.service_id == service.id && counts(&it.task.node_id))
         .collect();
+
     let desired = scale(service, model);
     if containers.len() as u64 != desired || containers.iter().any(|it| it.phase != Phase::Running)
     {
         return Some(format!("has {} of {desired} containers", containers.len()));
     }
+
     match service.update_status().state() {
         UpdateState::Updating | UpdateState::RollbackStarted => {
             Some("its update does not end".to_owned())
@@ -476,6 +490,7 @@ async fn check_new_leader(sim: &mut Simulation) {
         let has_failed = crate::api::task::has_failed(task);
         task.desired_state == TaskState::Shutdown as i32 || (has_failed && !is_wanted(task))
     };
+
     let states = |sim: &Simulation| -> Vec<(String, i32)> {
         let model = sim.model.lock();
         let tasks = model
@@ -488,11 +503,13 @@ async fn check_new_leader(sim: &mut Simulation) {
             .map(|task| (task_name(task), task.desired_state))
             .collect()
     };
+
     sim.wait(REACTION_TIME).await;
     let before = states(sim);
     sim.log("fail-over");
     sim.managers.fail_over(Duration::ZERO).await;
     sim.wait(REACTION_TIME).await;
+
     let after = states(sim);
     if before != after {
         sim.violate(

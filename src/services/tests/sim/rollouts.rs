@@ -32,17 +32,21 @@ pub(super) async fn check(sim: &Simulation) {
             oracle.revisions.runs(&oracle.facts),
         )
     };
+
+    // Give each leader the whole deadline, since a new one starts an update's time again.
     let term_length = sim.managers.elected_at.elapsed();
     let is_overdue = |service: &Service, label: &str, time: Duration| {
         let deadline = labels::deadline(service.spec().annotations(), label);
         deadline.is_some_and(|deadline| time.min(term_length) > deadline + REACTION_TIME)
     };
+
     for (job, time) in runs {
         if is_overdue(&job, RUN_DEADLINE_LABEL, time) {
             let name = &job.spec().annotations().name;
             sim.violate(Rule::EndsOrSaysWhy, format!("the run of {name} is overdue"));
         }
     }
+
     for (service, time) in updates {
         let name = &service.spec().annotations().name;
         // The time for which a release command runs, or awaits its turn, does not count.
@@ -116,6 +120,7 @@ pub(super) async fn status(sim: &Simulation, name: &str) -> Result<String> {
         .get_progress(request)
         .await?
         .into_inner();
+
     let image = &service.spec().task().container().image;
     let mut text = format!(
         "{image}: {:?} {}/{}\n",
@@ -129,6 +134,8 @@ pub(super) async fn status(sim: &Simulation, name: &str) -> Result<String> {
     if let Some(iteration) = service.job_status().job_iteration {
         writeln!(text, "run {}", iteration.index).unwrap();
     }
+
+    // Hide task IDs, which would change with every write that is added to a leader service.
     if let Some(status) = &service.update_status {
         let words = status.message.split(' ');
         let is_id = |word: &str| crate::api::ids::is_valid_id(word.trim_end_matches(';'));
@@ -137,6 +144,7 @@ pub(super) async fn status(sim: &Simulation, name: &str) -> Result<String> {
             .collect();
         writeln!(text, "{:?}: {}", status.state(), words.join(" ")).unwrap();
     }
+
     for problem in doctor::consult(sim, name) {
         writeln!(text, "doctor: {}", problem.finding.check).unwrap();
     }

@@ -22,6 +22,7 @@ fn opens_after_corruption(
     let copy = TempDir::new().unwrap();
     copy_dir(template, copy.path());
     corrupt(copy.path());
+
     let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())));
     match outcome.unwrap_or_else(|_| panic!("opening panicked: {case}")) {
         Ok(stores) => {

@@ -135,6 +135,7 @@ fn create_template(path: &Path, runs: u32) -> Configs {
             node.set_role(NodeRole::Manager);
             member.write(Action::Create, Table::Node, node.encode_to_vec());
         }
+
         for number in 0..10 {
             member.config(Action::Create, &format!("c{run}-{number}"));
         }
@@ -145,6 +146,7 @@ fn create_template(path: &Path, runs: u32) -> Configs {
             // This takes the name of a config that the previous run has deleted.
             member.config(Action::Create, "c0-1.again");
         }
+
         member.store.sync().unwrap();
         member.log.compact(member.log.last_index()).unwrap();
         member.config(Action::Update, "c0-6");
@@ -206,6 +208,7 @@ fn check_each_file(runs: u32, damage: Damage) {
         if content.is_empty() || name.starts_with("LOG") {
             continue;
         }
+
         let case = format!("{damage:?} {name}");
         let copy = TempDir::new().unwrap();
         copy_dir(template.path(), copy.path());
@@ -217,6 +220,7 @@ fn check_each_file(runs: u32, damage: Damage) {
         if serves(copy.path(), &expected, &case) {
             continue;
         }
+
         // Only the files with rows are this large.
         let has_rows = content.len() > 50_000 && !name.starts_with("OPTIONS");
         let has_cluster = has_rows && content.windows(7).any(|bytes| bytes == b"cluster");
@@ -226,6 +230,7 @@ fn check_each_file(runs: u32, damage: Damage) {
         };
         let case = format!("{case}: {:?}\n{report}", configs.keys());
         println!("{case}");
+
         assert!(has_rows || configs == expected, "{case}");
         assert!(
             configs["c0-6"] == expected["c0-6"],
@@ -234,6 +239,7 @@ fn check_each_file(runs: u32, damage: Damage) {
         if configs != expected {
             assert!(report.contains("may be outdated"), "{case}");
         }
+
         if name.ends_with(".sst") {
             assert!(report.contains(name), "{case}");
             assert!(runs < 3 || configs.contains_key("c0-1.again"), "{case}");

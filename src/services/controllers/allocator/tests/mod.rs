@@ -36,6 +36,7 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
             last_removed + 2
         );
     }
+
     let mut pick = |count: usize| rng.random_range(0..count);
     let (service, node) = (format!("s{}", pick(4)), format!("n{}", pick(3)));
     let task = format!("{service}.{}", pick(5));
@@ -44,6 +45,7 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
         last_removed + 2,
         last_removed + 1 + pick(2)
     );
+
     match pick(16) {
         0 => format!("service {service} {networks} port={}/80", 8000 + pick(2)),
         1 => format!(

@@ -126,6 +126,8 @@ impl Harness {
             due.is_none()
         });
         assert!(is_idle, "the allocator does not converge");
+
+        // The allocator's memory must equal what a new leader would load.
         let rebuilt = self
             .store
             .view(|view| State::load(view, self.now.instant))
@@ -138,6 +140,7 @@ impl Harness {
             self.all::<Task>(),
             self.all::<Node>(),
         ];
+
         let mut previous = std::mem::take(&mut self.printed);
         let (mut output, mut taken) = (String::new(), HashSet::new());
         for object in tables.iter().flatten() {
@@ -411,6 +414,7 @@ fn service_spec(name: &str, args: &Args) -> ServiceSpec {
         ..ServiceSpec::default()
     };
     let mut networks: Vec<NetworkAttachmentConfig> = Vec::new();
+
     for &(key, value) in args {
         match (key, networks.last_mut()) {
             ("net", _) => networks.push(NetworkAttachmentConfig {
@@ -441,6 +445,7 @@ fn service_spec(name: &str, args: &Args) -> ServiceSpec {
             _ => panic!("invalid argument {key}"),
         }
     }
+
     spec.task.get_or_insert_default().networks = networks;
     spec
 }

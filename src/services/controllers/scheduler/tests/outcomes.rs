@@ -59,6 +59,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
             .map(|(id, count)| ((*id).to_owned(), *count))
             .collect()
     };
+
     let first = place(&mut state, "one", 18, "a");
     let uneven = [("n1", 4), ("n2", 4), ("n3", 4), ("n4", 3), ("n5", 3)];
     assert_eq!(counts(&first), expected(&uneven));

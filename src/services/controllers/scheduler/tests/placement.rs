@@ -65,6 +65,8 @@ impl Model {
                 )
             });
         }
+
+        // Take the branch with the fewest tasks of the service, among those that have room.
         let mut branches: BTreeMap<u8, Vec<usize>> = BTreeMap::new();
         for index in among {
             let model_node = &self.nodes[*index].0;
@@ -75,6 +77,7 @@ impl Model {
             };
             branches.entry(label).or_default().push(*index);
         }
+
         let usable = branches.into_iter().filter_map(|(label, nodes)| {
             let best = self.best_node(&nodes, levels, depth + 1)?;
             let own_tasks: u32 = nodes

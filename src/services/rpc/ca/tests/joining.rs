@@ -27,6 +27,7 @@ pub(super) struct ListeningCa {
 impl ListeningCa {
     pub(crate) async fn new() -> ListeningCa {
         let mut fixture = CaFixture::stopped().await;
+
         let token = || {
             let digest = fixture.cluster.root.digest();
             JoinToken::generate(digest, /* fips */ false)
@@ -43,6 +44,7 @@ impl ListeningCa {
             .change_cluster(|cluster| root_mut(cluster).join_tokens = Some(tokens))
             .await;
         fixture.start().await;
+
         let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();

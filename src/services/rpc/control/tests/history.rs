@@ -1038,6 +1038,7 @@ impl Operation {
 async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
     let f = Fixture::new();
     let (mut specs, mut log, mut states) = (BTreeMap::new(), Vec::new(), Vec::new());
+
     for (term, (operations, committed)) in (2..).zip(rounds) {
         f.store.hold();
         let mut calls = Vec::new();
@@ -1058,6 +1059,7 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
                 tokio::task::yield_now().await;
             }
         }
+
         let mut entries = f.store.lose_leadership();
         entries.truncate(committed);
         f.store.proposer().add_to_history(entries.clone());
@@ -1067,11 +1069,13 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
         }
         f.store.lead(term);
     }
+
     f.store.release();
     assert_eq!(f.service_specs(), specs);
     let records = f.changes("").await;
     let line = |r: &HistoryRecord| format!("{} {} {}", query::actor_text(r), r.verb, r.name);
     assert_eq!(Vec::from_iter(records.iter().map(line)), log);
+
     // A restore leaves the force counter alone.
     let settings = |mut specs: BTreeMap<String, ServiceSpec>| {
         specs
@@ -1080,6 +1084,7 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
         specs
     };
     // Drops the specs that newer records repeat.
+
     f.sweep_after(0, &[]).await;
     for (record, state) in records.iter().zip(states) {
         if !state.is_empty() {

@@ -68,6 +68,7 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
     truncate_description(&mut description);
     let mut status = huge_status(shape);
     truncate_status(&mut status, &Task::default());
+
     let [mut swarmd, mut engine] = ["swarmd", "engine"].map(|id| Node {
         description: Some(description.clone()),
         certificate: Some(Certificate {
@@ -86,10 +87,12 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
         let create = |tx: &mut Tx| tasks.try_for_each(|task| tx.create(task).map(drop));
         env.store.update(create).await.unwrap();
     }
+
     let engine = env.get::<Node>("engine").unwrap();
     let drain = |spec: &mut NodeSpec| spec.set_availability(Drain);
     assert_eq!(update(&env, &engine, drain).await, "OK");
     assert_eq!(remove(&env, "engine").await, "OK");
+
     assert!(env.all::<Node>().is_empty());
     let revoked = &env.all::<Cluster>()[0].blacklisted_certificates;
     assert!(revoked.contains_key("swarmd") && revoked.contains_key("engine"));

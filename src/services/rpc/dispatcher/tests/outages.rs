@@ -69,6 +69,7 @@ async fn run_round(
     );
     let (mut feeds, heartbeats): (Vec<_>, Vec<_>) = sessions.into_iter().unzip();
     feeds.push(manager_feed);
+
     if fault == Fault::Killed {
         feeds.clear();
     }
@@ -77,6 +78,7 @@ async fn run_round(
         sleep(ELECTION_TIME).await;
         harness.lead().await;
     }
+
     let harness = &*harness;
     let reconnect = async |(id, heartbeat_at): (&&str, Instant)| {
         let second_failure = match fault {

@@ -34,6 +34,7 @@ impl Harness {
             }],
             ..Default::default()
         };
+
         let volume = Volume {
             id: "v".to_owned(),
             spec: Some(spec),

@@ -96,6 +96,7 @@ impl Recorder {
         {
             bytes += frame.data_ref().map_or(0, Bytes::len);
         }
+
         let _ = self.received.send(Received {
             path: parts.uri.path().to_owned(),
             caller: parts.extensions.get::<Caller>().unwrap().clone(),
@@ -103,6 +104,7 @@ impl Recorder {
             headers: parts.headers,
             bytes,
         });
+
         let behavior = self.behavior.lock().clone();
         if behavior.hang {
             std::future::pending::<()>().await;
@@ -110,6 +112,7 @@ impl Recorder {
         if let Some(status) = behavior.error {
             return status.into_http();
         }
+
         let mut trailers = HeaderMap::new();
         Status::ok("").add_header(&mut trailers).unwrap();
         // Five zero bytes are the gRPC prefix of an empty message.
@@ -182,16 +185,19 @@ impl Manager {
             received: sender,
             behavior: behavior.clone(),
         };
+
         let routes = Routes::new(DispatcherRecorder(recorder.clone()))
             .add_service(NodeCaRecorder(recorder.clone()))
             .add_service(LogBrokerRecorder(recorder.clone()))
             .add_service(MembershipRecorder(recorder.clone()))
             .add_service(ControlRecorder(recorder));
+
         let stop = CancellationToken::new();
         let removed = |node_id: &str| Ok(node_id == "removed");
         let authorizer = Arc::new(Authorizer::new(node.security.clone(), removed));
         let lookup = LeaderLookup::new(group.clone(), Duration::from_secs(1), String::new);
         let proxy = Proxy::new(lookup, node.security.clone());
+
         let remote = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = remote.local_addr().unwrap().to_string();
         let socket = node.dir.path().join("control.sock");
@@ -207,6 +213,7 @@ impl Manager {
                 stop.clone(),
             ));
         }
+
         Manager {
             group,
             node,

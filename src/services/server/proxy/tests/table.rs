@@ -92,6 +92,7 @@ impl RequestFactory {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static(path);
         request.extensions_mut().insert(self.connection(peer));
+
         let Some(origin) = origin else {
             return request;
         };
@@ -99,6 +100,7 @@ impl RequestFactory {
             PeerCert::Named(node_id, unit, organization) => (node_id, unit, organization),
             _ => ("", "", ""),
         };
+
         let organization = self.organization(organization);
         for (key, value) in [
             ("forwarded_cert", "true"),

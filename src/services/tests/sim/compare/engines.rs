@@ -167,6 +167,7 @@ async fn serve_manifest(
 ) -> Response {
     let exists = is_in_registry(&image, &state.lock().pushed_images);
     let has_image = state.lock().images.contains(&image);
+
     // A pull begins with one HEAD request.
     if method == Method::HEAD && !has_image {
         tokio::time::sleep(pull_time(&image)).await;
@@ -174,6 +175,7 @@ async fn serve_manifest(
     if !exists {
         return StatusCode::NOT_FOUND.into_response();
     }
+
     let mut state = state.lock();
     state.images.insert(image);
     let manifest = serde_json::json!({
@@ -186,6 +188,7 @@ async fn serve_manifest(
         "layers": [],
     });
     let manifest = manifest.to_string();
+
     let hash = ring::digest::digest(&ring::digest::SHA256, manifest.as_bytes());
     let digest = format!("sha256:{}", data_encoding::HEXLOWER.encode(hash.as_ref()));
     let headers = [
@@ -200,6 +203,7 @@ async fn follow_events(host: String, state: SharedState, manager: Program) -> Re
     let mut command = tokio::process::Command::from(script_command(&["events", &host]));
     let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
+
     while let Some(line) = lines.next_line().await? {
         let (id, action) = line.split_once(' ').context("malformed event")?;
         if action == "start" {
@@ -223,6 +227,7 @@ async fn follow_events(host: String, state: SharedState, manager: Program) -> Re
                 },
             );
         }
+
         let mut state = state.lock();
         match (action, state.containers.get_mut(id)) {
             ("health_status: healthy", Some(it)) if it.phase == Phase::Starting => {
@@ -233,6 +238,7 @@ async fn follow_events(host: String, state: SharedState, manager: Program) -> Re
             _ => {}
         }
     }
+
     state.lock().containers.clear();
     Ok(())
 }

@@ -102,6 +102,8 @@ impl Excuse {
                 excuse.exceptions.insert(name);
             }
         };
+
+        // An exception excuses a time only for the ticks in which its reason holds.
         if outcome.1.is_time() {
             for tick in 0..(end / TICK).round() as u32 {
                 let at = (f64::from(tick) + 0.5) * TICK;
@@ -188,6 +190,7 @@ impl<'a> Moment<'a> {
 /// Returns true if a replica is kept from the host of its volume, and only Docker has moved it away
 /// from its data, or has tried to with an image that the other hosts lack.
 fn waits_for_data(moment: Moment<'_>) -> bool {
+    // A slot's home is the last host on which it has started with a volume.
     let mut homes = BTreeMap::new();
     for start in moment.events(moment.ours, Kind::Start) {
         let container = Container::new(start);
@@ -199,6 +202,7 @@ fn waits_for_data(moment: Moment<'_>) -> bool {
             homes.insert(container.slot, container.host);
         }
     }
+
     let state = moment.state();
     let is_away = |home: &str| {
         let mut recent = moment.ours.periods.windows(2).filter(|pair| {
@@ -211,6 +215,7 @@ fn waits_for_data(moment: Moment<'_>) -> bool {
         let builder = revision.and_then(|it| builder_of(it, moment.ours.timeline));
         builder.is_some_and(|host| host != home)
     };
+
     let is_kept = homes.into_iter().any(|(slot, home)| {
         if moment.measure == Measure::BelowScale {
             state.serving().iter().all(|it| it.slot != slot) && is_away(home)
@@ -219,6 +224,7 @@ fn waits_for_data(moment: Moment<'_>) -> bool {
             is_away(home) || lacks_image(home) || moment.has_setting("not-on=")
         }
     });
+
     let moves = |run: &Run<'_>| moves_without_data(moment.subject, run.timeline);
     is_kept
         && (moves(moment.docker) > moves(moment.ours)
@@ -334,6 +340,7 @@ fn waits_for_stop(moment: Moment<'_>) -> bool {
     if !moment.has_container(|it| it.is_signalled) {
         return false;
     }
+
     let service = moment.subject;
     let starts_first = moment.has_setting("start-first");
     let overlaps = |run: &Timeline| {
@@ -357,11 +364,13 @@ fn waits_for_stop(moment: Moment<'_>) -> bool {
                 && time(Kind::Stop).is_some_and(|at| at < new.at + 3.0)
                 && time(Kind::Exit).is_some_and(|at| at > new.at)
         };
+
         starts
             .iter()
             .filter(|new| starts.iter().any(|old| overlap(old, new)))
             .count()
     };
+
     overlaps(moment.docker.timeline) > overlaps(moment.ours.timeline)
 }
 
@@ -375,12 +384,14 @@ fn gets_further(moment: Moment<'_>) -> bool {
     let Some(&requested) = moment.state().requested.get(service) else {
         return false;
     };
+
     let replaces_in_place = moment.measure != Measure::Share
         && moment.has_setting("start-first")
         && ["max-replicas", "host-port", "gigabytes"]
             .into_iter()
             .any(|it| moment.has_setting(it))
         && (moment.has_container(|it| !it.is_up) || moment.state().is_doomed(service, requested));
+
     let has_converged_since = |time: f64| {
         let mut periods = moment
             .ours
@@ -393,6 +404,8 @@ fn gets_further(moment: Moment<'_>) -> bool {
             serving.len() >= period.state.scale(service)
         })
     };
+
+    // Compare the two runs update by update. The first request only created the service.
     let our_requests = moment.events(moment.ours, Kind::Asked).into_iter();
     let mut updates = our_requests
         .zip(moment.events(moment.docker, Kind::Asked))

@@ -160,6 +160,7 @@ impl Comparison {
         seeds.extend(self.known.keys());
         let is_among_first =
             |seed: u64| seed % FIRST_STACK_SEED < seed_count(SHORT_STORIES, u64::MAX);
+
         match mode {
             Mode::Compare if is_quick() => seeds.retain(|&seed| is_among_first(seed)),
             // An outdated story stays, so that it fails.
@@ -201,11 +202,13 @@ impl Comparison {
             _ => recorded?,
         };
         runs.truncate(self.runs_to_decide);
+
         let mut ours = match mode {
             Mode::Replay => play_in_real_time(story, WorkerKind::Model)?,
             _ => simulate(story)?,
         };
         let mut known = self.known.get(&seed).cloned().unwrap_or_default();
+
         match mode {
             Mode::Compare | Mode::Replay => {}
             Mode::Record | Mode::Try => {
@@ -242,6 +245,7 @@ impl Comparison {
                 }
             }
         }
+
         let verdicts = verdicts(story, &runs, &ours);
         self.count(&verdicts, runs.len());
         let result = self.check(seed, &verdicts, runs.len(), &known);
@@ -294,6 +298,7 @@ impl Comparison {
         let failures = failures(verdicts);
         let new = &failures - &known.failures;
         let fixed = &known.failures - &failures;
+
         ensure!(
             new.is_empty() || runs >= self.runs_to_decide,
             "{new:?} are worse than with Docker; to see if Docker varies, run {}",
@@ -305,6 +310,7 @@ impl Comparison {
              its line in known-failures.txt would be `{seed} {}`",
             Vec::from_iter(failures).join(" ")
         );
+
         if verdicts.values().any(Verdict::needs_exception) {
             ensure!(
                 !known.is_fixed,

@@ -363,10 +363,12 @@ impl<'a> State<'a> {
             }
             self.victims.push((verb.to_owned(), victims));
         }
+
         if ["drain", "pause", "activate"].contains(&verb) {
             self.drained.retain(|it| !objects.contains(it));
             self.paused.retain(|it| !objects.contains(it));
         }
+
         match verb {
             "drain" => self.drained.extend(objects),
             "pause" => self.paused.extend(objects),
@@ -450,11 +452,13 @@ impl<'a> State<'a> {
         let mut add =
             |service: &str, measure: Measure| ongoing.extend([(service.to_owned(), measure)]);
         let serving = self.serving();
+
         for &service in self.services.keys() {
             if serving.iter().filter(|it| it.service == service).count() < self.scale(service) {
                 add(service, Measure::BelowScale);
             }
         }
+
         for own in &serving {
             let others = serving.iter().filter(|it| it.service != own.service);
             if others
@@ -464,6 +468,7 @@ impl<'a> State<'a> {
                 add(own.service, Measure::SharedAddress);
             }
         }
+
         for own in self.containers.values() {
             if self.drained.contains(own.host)
                 && self.is_reachable(own.host)
@@ -472,6 +477,7 @@ impl<'a> State<'a> {
             {
                 add(own.service, Measure::SlowDrain);
             }
+
             // The replicas of one service share a mount on purpose. Global tasks all have slot 0.
             let is_rival = |other: &&Container<'_>| {
                 let is_same_slot =
@@ -501,6 +507,8 @@ impl<'a> State<'a> {
             *values.entry((subject.to_owned(), measure)).or_default() += count as f64;
         };
         let serving = self.serving();
+
+        // Score each replica by the age of its revision. A missing replica is worse than any.
         for (&service, details) in &self.services {
             let requests = [docker, run].map(|it| requested_revisions(it, service));
             let unknown = requests[0].len();
@@ -519,6 +527,8 @@ impl<'a> State<'a> {
                 add(service, Measure::UpdateHangs, 1);
             }
         }
+
+        // Count the containers that should be gone.
         for service in BTreeSet::from_iter(serving.iter().map(|it| it.service)) {
             let count = serving.iter().filter(|it| it.service == service).count();
             add(
@@ -534,6 +544,9 @@ impl<'a> State<'a> {
         {
             add(container.service, Measure::LeftBehind, 1);
         }
+
+        // Measure how far the busiest host is above an even share. Containers that the other
+        // manager does not run at all are not held against this one.
         let loads = self
             .hosts
             .iter()

@@ -102,6 +102,8 @@ pub(super) trait Manager {
 impl Manager for Managers {
     async fn drain_and_wait(&self, node_id: &str) -> Result<()> {
         let started = Instant::now();
+
+        // Ask again for as long as the leader says that its refusal may pass.
         loop {
             let drain = request(DrainNodeRequest {
                 node_id: node_id.to_owned(),
@@ -116,6 +118,8 @@ impl Manager for Managers {
             }
             sleep(POLL_INTERVAL).await;
         }
+
+        // Then follow the drain to its end.
         loop {
             let query = request(GetDrainRequest {
                 node_id: node_id.to_owned(),
@@ -147,11 +151,13 @@ pub(super) fn simulate(story: &Story, commands: Commands) -> anyhow::Result<Time
     let sim = &mut runner.sim;
     // The oracle's other rules do not allow for the commands that only stories have.
     sim.model.lock().trace.only_rule = Some(Rule::NoCrash);
+
     let observer = runner.runtime.block_on(async {
         for name in story.host_names() {
             sim.join(&name, &name).await;
             sim.model.lock().host(&name).has_engine_delays = true;
         }
+
         // A real manager has a node too. It runs no task, but the allocator counts it.
         sim.join("n0", "manager").await;
         let drain = |spec: &mut NodeSpec| spec.set_availability(Availability::Drain);
@@ -159,6 +165,7 @@ pub(super) fn simulate(story: &Story, commands: Commands) -> anyhow::Result<Time
             .update_node("n0", drain)
             .await
             .expect("drain the manager's node");
+
         let site: SharedSite = sim.model.clone();
         let api = Connection::Local(sim.managers.control.clone());
         let run = Box::pin(play(
@@ -197,6 +204,7 @@ pub(super) async fn play(
             sleep(HOST_INTERVAL).await;
         }
     }
+
     let observer = RefCell::new(Observer::new());
     let mut player = Player {
         manager,
@@ -210,6 +218,8 @@ pub(super) async fn play(
         drain_time: Duration::ZERO,
     };
     player.assign_roles("n1".to_owned());
+
+    // Run the commands and sample the hosts at the same time.
     let script = async {
         for command in &story.commands()[1..] {
             player.run(command).await;
@@ -228,6 +238,7 @@ pub(super) async fn play(
             }
         }
     };
+
     tokio::select! {
         biased;
         () = watch => {}
@@ -268,13 +279,17 @@ impl<M: Manager> Player<'_, M> {
                 .flat_map(|it| self.resolve(&it.value)),
         );
         let objects = Vec::from_iter(objects.iter().map(String::as_str));
+
         if verb == "drain" && self.commands == Commands::Guide {
             return Box::pin(self.drain_by_guide(command, &objects)).await;
         }
+
         let mut settings = Vec::from_iter(args.rest_key().into_iter().cloned());
         for setting in &mut settings {
             setting.value = self.resolve(&setting.value).concat();
         }
+
+        // Repeat a request that has lost a race with one of the manager's own writes.
         for attempt in 1..=ATTEMPTS {
             match Box::pin(self.execute(verb, &objects, &settings)).await {
                 Err(status)
@@ -292,6 +307,7 @@ impl<M: Manager> Player<'_, M> {
             }
             break;
         }
+
         if !BLOCKING.contains(&verb) {
             self.observer.borrow_mut().note_lag(done_at);
         }

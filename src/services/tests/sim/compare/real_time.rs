@@ -110,11 +110,13 @@ async fn set_up_and_play(story: &Story, program: Program, kind: WorkerKind) -> R
         script(&["init", "manager"]).await?;
     }
     let (control, token) = program.await_leadership().await?;
+
     let mut tasks = JoinSet::new();
     let workers: Box<dyn Workers> = match kind {
         WorkerKind::Model => Box::new(join_model_hosts(story, token, &mut tasks).await?),
         WorkerKind::Engine => Box::new(Engines::join(story, &token, program).await?),
     };
+
     let commands = match program {
         Program::Docker => Commands::Docker,
         Program::Swarmd(commands) => commands,
@@ -122,6 +124,7 @@ async fn set_up_and_play(story: &Story, program: Program, kind: WorkerKind) -> R
     let api = Connection::Remote(control);
     let lag_max = lag_max(program, kind);
     let observer = play(story, commands, &mut manager, api, &*workers, lag_max).await;
+
     ensure!(tasks.try_join_next().is_none(), "a host has panicked");
     ensure!(observer.lag <= lag_max, "it lagged by {:.1?}", observer.lag);
     // The recording of a manager that has died would excuse anything.
