@@ -24,7 +24,7 @@ export SWARMD_CONFIG = /dev/null
 help:
 	@echo "make demo         a cluster survives the loss of its leader, its quorum and its disks (no root, no Docker)"
 	@echo "make check        type-check all code"
-	@echo "make unit T=NAME  build only the unit tests, and run those whose path contains NAME"
+	@echo "make unit T=NAME  build only the unit tests, and run those whose path contains NAME, or that golden script"
 	@echo "                  (likewise: bins, smoke, store, wire, cluster, engine)"
 	@echo "make test         the quick tests (no root, no Docker)"
 	@echo "make test-integration  the other tests of CI (as root, installs Docker, PostgreSQL and a registry)"
@@ -91,8 +91,12 @@ test-integration: deps-integration
 # Without T, these run their share of `make test` or `make test-integration`. T selects from all tiers.
 SELECTED = $(if $(T),-- --include-ignored $(T))
 
+# T may also be the name or path of a golden script. The tests that run scripts then run only that one.
+golden_tests = $(if $(filter $(T) %/$(T),$(shell find $(1) -type f -path '*/scripts/*')),golden_scripts)
+unit cluster: export SWARM_TEST_GOLDEN = $(if $(call golden_tests,src tests),$(T))
+
 unit: deps-test
-	$(CARGO) test $(DEV) --lib $(SELECTED)
+	$(CARGO) test $(DEV) --lib $(SELECTED) $(call golden_tests,src)
 
 bins: deps-test
 	$(CARGO) test $(DEV) --bins $(SELECTED)
@@ -101,7 +105,7 @@ smoke store wire: deps-test
 	$(CARGO) test $(DEV) --test $@ $(SELECTED)
 
 cluster engine: deps-integration
-	@scripts/test integration --test $@ $(if $(T),--ignore-default-filter $(T))
+	@scripts/test integration --test $@ $(if $(T),--ignore-default-filter $(T)) $(call golden_tests,tests)
 
 # A part of a long suite must not be recorded as passed if it skipped a test. Each suite builds
 # first, so that the time limit of a part covers only its tests.

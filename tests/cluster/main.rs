@@ -7,6 +7,8 @@ mod harness;
 
 mod api;
 mod cli;
+#[path = "../../src/testutil/golden.rs"]
+mod golden;
 mod membership;
 mod recovery;
 mod security;

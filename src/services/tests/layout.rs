@@ -6,17 +6,6 @@ use std::path::Path;
 
 use regex::Regex;
 
-/// The modules of `services`. Each may import only those of earlier rows.
-const ROWS: [&[&str]; 7] = [
-    &["model"],
-    &["members", "plugins"],
-    &["leader", "server"],
-    &["controllers"],
-    &["backups", "bootstrap", "gossip", "keys"],
-    &["rpc"],
-    &["monitor"],
-];
-
 /// The code of each file without tests and comments, by module path, such as `crate::api::ids`.
 type Sources = BTreeMap<String, String>;
 
@@ -162,22 +151,75 @@ fn cycles(imports: &Imports) -> Vec<String> {
     )
 }
 
-fn respects_rows(from: &str, to: &str) -> bool {
-    let row = |name: &str| ROWS.iter().position(|row| row.contains(&name));
-    let [from, to] = [from, to].map(|path| Vec::from_iter(path.split("::").skip(1)));
-    match (&from[..], &to[..]) {
-        ([_, "controllers", from, ..], [_, "controllers", to @ ..]) => to.first() == Some(from),
-        (["services", from, ..], ["services", to, ..]) => from == to || row(to) < row(from),
-        _ => true,
+/// The row of each module in the two tables under "Modules" in `ARCHITECTURE.md`.
+struct Layers {
+    library: BTreeMap<String, usize>,
+    services: BTreeMap<String, usize>,
+}
+
+impl Layers {
+    fn read() -> Layers {
+        let text = fs::read_to_string("ARCHITECTURE.md").unwrap();
+        let tables = text.split("| Module | Responsibility |\n|---|---|\n");
+        let mut tables = tables.skip(1).map(|table| {
+            let mut rows = BTreeMap::new();
+            let lines = table.lines().map_while(|line| line.strip_prefix('|'));
+            for (row, line) in lines.enumerate() {
+                let (names, _) = line.split_once('|').unwrap();
+                for name in names.split(',') {
+                    rows.insert(name.trim_matches([' ', '`']).to_owned(), row);
+                }
+            }
+            rows
+        });
+        Layers {
+            library: tables.next().expect("the table of the library"),
+            services: tables.next().expect("the table of the services"),
+        }
+    }
+
+    /// Returns true if the module `from` may import `to`. Both are paths that begin with `crate`.
+    fn allow(&self, from: &str, to: &str) -> bool {
+        let [from, to] = [from, to].map(|path| Vec::from_iter(path.split("::").skip(1)));
+        let (rows, from, to) = match (&from[..], &to[..]) {
+            ([_, "controllers", from, ..], [_, "controllers", to @ ..]) => {
+                return to.first() == Some(from);
+            }
+            (["services", from, ..], ["services", to, ..]) => (&self.services, from, to),
+            ([from, ..], [to, ..]) => (&self.library, from, to),
+            _ => return true,
+        };
+
+        let row = |name: &str| match rows.get(name) {
+            Some(row) => *row,
+            None => panic!("add the module {name} to ARCHITECTURE.md"),
+        };
+        from == to || row(to) < row(from)
     }
 }
 
 #[test]
-fn services_import_only_earlier_rows() {
+fn modules_import_only_earlier_rows() {
+    let layers = Layers::read();
+    let mut violations = Vec::new();
     for (from, targets) in imports(&sources()) {
-        for to in targets {
-            assert!(respects_rows(from, to), "{from} imports {to}");
+        for to in targets.into_iter().filter(|to| !layers.allow(from, to)) {
+            violations.push(format!("{from} imports {to}"));
         }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+fn import_of_a_later_row_is_found() {
+    let layers = Layers::read();
+    for (earlier, later) in [
+        ("crate::storage::log", "crate::raft"),
+        ("crate::services::rpc", "crate::manager"),
+        ("crate::services::model", "crate::services::rpc"),
+    ] {
+        assert!(layers.allow(later, earlier), "{later} imports {earlier}");
+        assert!(!layers.allow(earlier, later), "{earlier} imports {later}");
     }
 }
 

@@ -47,7 +47,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use goldenscript::{Command, Runner};
+use goldenscript::{ArgumentConsumer, Command, Runner};
 
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
@@ -84,9 +84,18 @@ pub(crate) const ALL_LEADER_SERVICES: [&str; 7] = [
 impl Runner for World {
     fn run(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
+        let output = self.run_command(&command.name, &mut args)?;
+        args.reject_rest()?;
+        Ok(output)
+    }
+}
+
+impl World {
+    /// Runs a command, and consumes the arguments that it understands.
+    fn run_command(&mut self, verb: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
         let mut next_arg =
             || -> ScriptResult<String> { Ok(args.next_pos().ok_or("name missing")?.value.clone()) };
-        match command.name.as_str() {
+        match verb {
             "start" => {
                 let names: Vec<&str> = args
                     .rest_pos()
@@ -109,10 +118,11 @@ impl Runner for World {
                 }
             }
             "cluster" => self.put_cluster(args.lookup_parse("history")?.unwrap_or(5)),
+
             "node" => {
                 let id = next_arg()?;
                 let mut object = self.get::<Node>(&id).unwrap_or_else(|| node(&id));
-                configure_node(&mut object, &mut args)?;
+                configure_node(&mut object, args)?;
                 self.put(object);
             }
             "pair" => {
@@ -126,17 +136,17 @@ impl Runner for World {
             "service" => {
                 let id = next_arg()?;
                 let mut object = self.get::<Service>(&id).unwrap_or_else(|| service(&id));
-                configure_service(&mut object, &mut args)?;
+                configure_service(&mut object, args)?;
                 self.put(object);
             }
             "update" => {
                 let id = next_arg()?;
                 let mut wanted = self.get::<Service>(&id).ok_or("no such service")?;
-                configure_service(&mut wanted, &mut args)?;
+                configure_service(&mut wanted, args)?;
                 self.update_service_spec(&id, |spec| *spec = wanted.spec.unwrap_or_default());
             }
             "rollback" => self.modify_service(&next_arg()?, |service| Ok(roll_back(service)?))?,
-            "task" => self.put_task(command)?,
+            "task" => self.put_task(args)?,
             "remove-node" => self.remove::<Node>(&next_arg()?),
             "remove-service" => self.remove::<Service>(&next_arg()?),
             "remove-task" => {
@@ -151,6 +161,7 @@ impl Runner for World {
                     &next_arg().unwrap_or_default(),
                 );
             }
+
             "default-affinity" => {
                 let mut cluster = self.get::<Cluster>("cluster").ok_or("no cluster")?;
                 let spec = cluster.spec.get_or_insert_default();
@@ -161,8 +172,9 @@ impl Runner for World {
             "volumes" => return self.volumes(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
             | "undeploy" | "volume-rm" | "try-drain" => {
-                return super::volumes::run_command(self, command);
+                return super::volumes::run_command(self, verb, args);
             }
+
             "advance" => self.advance(parse_duration(&next_arg()?)?),
             "status" => return self.status(next_arg()?),
             "target" => {
@@ -176,12 +188,11 @@ impl Runner for World {
             }
             other => return Err(format!("unknown command: {other}").into()),
         }
+
         self.settle();
         Ok(self.take_trace())
     }
-}
 
-impl World {
     pub(crate) fn get<T: StoreObject>(&self, id: &str) -> Option<T> {
         let object = self.store.view(|view| view.get::<T>(id)).expect("read");
         object.map(|object| T::clone(&object))
@@ -243,8 +254,7 @@ impl World {
     }
 
     /// Runs a command such as `task web.1 running/running age=5s node=n1 version=3`.
-    fn put_task(&mut self, command: &Command) -> ScriptResult<()> {
-        let mut args = command.consume_args();
+    fn put_task(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
         let name = &args.next_pos().ok_or("SERVICE.SLOT missing")?.value;
         let (service_id, slot) = name.rsplit_once('.').ok_or("SERVICE.SLOT")?;
         let states = &args.next_pos().ok_or("OBSERVED/DESIRED missing")?.value;
@@ -255,7 +265,6 @@ impl World {
             .transpose()?;
         let node_id = args.lookup("node").map_or("", |node| node.value.as_str());
         let version: Option<u64> = args.lookup_parse("version")?;
-        args.reject_rest()?;
 
         let age = time::from_std(age.unwrap_or(Duration::ZERO));
         let created_at = time::add(
@@ -273,6 +282,7 @@ impl World {
             ids: IdSource(next_id),
             now: created_at,
         };
+
         // A non-numeric slot is the node ID of a global task.
         let mut task = match slot.parse() {
             Ok(slot) => factory.new_task(&owner, slot, node_id),

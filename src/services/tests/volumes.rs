@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use goldenscript::Command;
+use goldenscript::ArgumentConsumer;
 use tonic::{Request, Status};
 
 use crate::api::admin::nodes_server::Nodes;
@@ -32,8 +32,11 @@ use crate::storage::{By, Record as _, Source as _};
 
 /// Runs a script command about volumes. A request prints its warnings or its error, and is followed
 /// by a minute in which the cluster converges.
-pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String, Box<dyn Error>> {
-    let mut args = command.consume_args();
+pub(super) fn run_command(
+    world: &mut World,
+    verb: &str,
+    args: &mut ArgumentConsumer<'_>,
+) -> Result<String, Box<dyn Error>> {
     let words = Vec::from_iter(args.rest_pos().iter().map(|word| word.value.clone()));
     let security = TestCluster::new().node("manager", Role::Manager).security;
     let control = ControlService::new(
@@ -43,7 +46,7 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
         ControlOptions::default(),
     );
 
-    let result = match (command.name.as_str(), words.as_slice()) {
+    let result = match (verb, words.as_slice()) {
         ("placed", []) => return Ok(placed(world)),
         ("old-record", [name, slot, service, node_id]) => {
             let copy = VolumeCopy {
@@ -70,7 +73,7 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
                 .as_deref()
                 .cloned()
                 .unwrap_or_else(|| objects::service(name));
-            objects::configure_service(&mut service, &mut args)?;
+            objects::configure_service(&mut service, args)?;
             world
                 .runtime
                 .block_on(deploy(&control, service, old.as_deref()))
@@ -108,7 +111,7 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
                 .block_on(Control::update_service(&control, request));
             response.map(|response| warnings::read(response.metadata()))
         }
-        ("release", [name, node @ ..]) => {
+        ("release", [name, node @ ..]) if node.len() <= 1 => {
             let request = Request::new(ReleaseVolumeRequest {
                 name: name.clone(),
                 node_id: node.concat(),
@@ -149,7 +152,7 @@ pub(super) fn run_command(world: &mut World, command: &Command) -> Result<String
                 .block_on(Nodes::transfer_volumes(&control, request));
             response.map(|response| describe("transferred", &response.into_inner().transferred))
         }
-        _ => return Err(format!("wrong arguments for {}", command.name).into()),
+        _ => return Err(format!("wrong arguments for {verb}").into()),
     };
 
     world.advance(Duration::from_secs(60));

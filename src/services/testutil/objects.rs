@@ -80,7 +80,8 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
         "role" => {
             node.role = match value {
                 "manager" => NodeRole::Manager,
-                _ => NodeRole::Worker,
+                "worker" => NodeRole::Worker,
+                _ => return Err(format!("unknown role: {value}").into()),
             } as i32;
         }
         "platform" => description.platform = Some(parse_platform(value)?),
@@ -198,7 +199,8 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
             restart_policy_mut(task).condition = match value {
                 "none" => RestartCondition::None,
                 "on-failure" => RestartCondition::OnFailure,
-                _ => RestartCondition::Any,
+                "any" => RestartCondition::Any,
+                _ => return Err(format!("unknown restart condition: {value}").into()),
             } as i32;
         }
         "delay" => restart_policy_mut(task).delay = Some(time::from_std(parse_duration(value)?)),
@@ -225,7 +227,8 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
                     published_port: port.parse()?,
                     publish_mode: match mode {
                         "host" => PublishMode::Host,
-                        _ => PublishMode::Ingress,
+                        "ingress" => PublishMode::Ingress,
+                        _ => return Err(format!("unknown publish mode: {mode}").into()),
                     } as i32,
                     ..PortConfig::default()
                 });
@@ -305,11 +308,13 @@ fn set_update_key(config: &mut UpdateConfig, key: &str, value: &str) -> ScriptRe
         "failure" => config.set_failure_action(match value {
             "continue" => FailureAction::Continue,
             "rollback" => FailureAction::Rollback,
-            _ => FailureAction::Pause,
+            "pause" => FailureAction::Pause,
+            _ => return Err(format!("unknown failure action: {value}").into()),
         }),
         "order" => config.set_order(match value {
             "start-first" => UpdateOrder::StartFirst,
-            _ => UpdateOrder::StopFirst,
+            "stop-first" => UpdateOrder::StopFirst,
+            _ => return Err(format!("unknown order: {value}").into()),
         }),
         _ => return Err(format!("unknown update key: {key}").into()),
     }

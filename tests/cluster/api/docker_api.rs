@@ -157,7 +157,7 @@ impl goldenscript::Runner for Client {
 
 #[test]
 fn responses_match_golden_scripts() {
-    for script in std::fs::read_dir("tests/data/docker-api/scripts").unwrap() {
+    crate::golden::for_each_script("tests/data/docker-api/scripts", |path| {
         let manager = Swarmd::start(MANAGER_FLAGS);
         let mut client = Client::new(&manager);
         wait_for("the node to register", TIMEOUT, || {
@@ -166,8 +166,8 @@ fn responses_match_golden_scripts() {
                 (_, body) => Err(body.to_string()),
             }
         });
-        goldenscript::run(&mut client, script.unwrap().path()).unwrap();
-    }
+        goldenscript::run(&mut client, path)
+    });
 }
 
 fn service(image: &str, replicas: u32) -> Value {

@@ -28,7 +28,6 @@
 //! | `status` | Print the state of all hosts |
 
 use std::error::Error;
-use std::path::Path;
 
 use goldenscript::{Command, Runner};
 
@@ -97,13 +96,20 @@ impl Script {
 impl Runner for Script {
     fn run(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
         if command.name == "status" {
+            command.consume_args().reject_rest()?;
             return Ok(self.cluster.status());
+        }
+        if command.args.is_empty() {
+            return Err("argument missing".into());
         }
         for argument in &command.args {
             if let ("via", Some(joiner)) = (&*command.name, &argument.key) {
                 self.cluster.hosts[host_named(joiner)?].join_via =
                     Some(host_named(&argument.value)?);
                 continue;
+            }
+            if let Some(key) = &argument.key {
+                return Err(format!("invalid argument '{key}'").into());
             }
             self.perform(&command.name, &argument.value)?;
         }
@@ -118,12 +124,11 @@ impl Runner for Script {
 
 #[test]
 fn golden_scripts() {
-    for entry in Path::new("src/raft/tests/sim/scripts").read_dir().unwrap() {
-        let path = entry.unwrap().path();
+    crate::testutil::golden::for_each_script("src/raft/tests/sim/scripts", |path| {
         let mut script = Script {
             cluster: Cluster::new(0, None),
             saved_disk: Data::default(),
         };
-        goldenscript::run(&mut script, &path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
-    }
+        goldenscript::run(&mut script, path)
+    });
 }

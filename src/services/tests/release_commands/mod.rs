@@ -245,8 +245,25 @@ fn describe_job(spec: &ServiceSpec) -> String {
     )
 }
 
+/// Rejects the arguments that one of this runner's own commands would ignore.
+fn check_arguments(command: &Command) -> ScriptResult<()> {
+    let word_counts = match command.name.as_str() {
+        "state" | "doctor" => 0..=0,
+        "list" | "new-leader" => 0..=1,
+        "up-to-date" | "job" | "advance" | "rollback" | "remove" | "drain" => 1..=1,
+        "exit" => 2..=2,
+        _ => return Ok(()),
+    };
+    let mut args = command.consume_args();
+    if !word_counts.contains(&args.rest_pos().len()) {
+        return Err("wrong number of arguments".into());
+    }
+    args.reject_rest()
+}
+
 impl Runner for Script {
     fn run(&mut self, command: &Command) -> ScriptResult<String> {
+        check_arguments(command)?;
         let word = |position: usize| {
             command
                 .args
@@ -254,6 +271,7 @@ impl Runner for Script {
                 .map_or("", |it| it.value.as_str())
         };
         let name = word(0);
+
         match command.name.as_str() {
             "state" => return self.state(),
             "list" => return self.list(name),
@@ -270,6 +288,7 @@ impl Runner for Script {
                 self.advance(objects::parse_duration(name)?);
                 return Ok(String::new());
             }
+
             "deploy" => self.deploy(name, command, Rollback::None)?,
             "rollback" => self.deploy(name, command, Rollback::Previous)?,
             "remove" => {
@@ -302,11 +321,16 @@ impl Runner for Script {
                 });
             }
             "new-leader" => {
-                self.has_unstable_leader = name == "always";
+                self.has_unstable_leader = match name {
+                    "always" => true,
+                    "" => false,
+                    _ => return Err(format!("invalid argument '{name}'").into()),
+                };
                 self.change_leader();
             }
             _ => _ = self.world.run(command)?,
         }
+
         self.advance(Duration::from_secs(3));
         Ok(String::new())
     }

@@ -59,6 +59,7 @@ pub(super) async fn run_command(
 }
 
 fn replace_host(sim: &mut Simulation, id: &str) {
+    sim.expect_host(id);
     if let Some(host) = sim.model.lock().hosts.get_mut(id) {
         host.shut_down();
         host.images.clear();
@@ -69,8 +70,12 @@ fn replace_host(sim: &mut Simulation, id: &str) {
 
 fn copy_volumes(sim: &mut Simulation, only: Option<&str>) {
     let Some(id) = &sim.archive.host_id else {
-        return;
+        return sim.note_mistake("no host was replaced");
     };
+    if let Some(name) = only.filter(|name| !sim.archive.volumes.contains_key(*name)) {
+        return sim.note_mistake(format!("the lost host had no volume {name}"));
+    }
+
     let mut model = sim.model.lock();
     let host = model.hosts.get_mut(id).expect("the host exists");
     for (name, rows) in &sim.archive.volumes {

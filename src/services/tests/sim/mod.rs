@@ -42,7 +42,7 @@ mod script;
 mod stack;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
@@ -202,6 +202,10 @@ struct Trace {
     only_rule: Option<Rule>,
     /// The rules that are no longer checked, after a step of the [`clock`].
     waived_rules: &'static [Rule],
+    /// The name of every service that has existed, also in a cluster that was lost since.
+    service_names: BTreeSet<String>,
+    /// The reason why the current command has found nothing to act on.
+    mistake: Option<String>,
 }
 
 impl Trace {
@@ -212,6 +216,8 @@ impl Trace {
             violation: None,
             only_rule: None,
             waived_rules: &[],
+            service_names: BTreeSet::new(),
+            mistake: None,
         }
     }
 
@@ -402,6 +408,17 @@ impl Simulation {
 
     fn violate(&self, rule: Rule, detail: impl Display) {
         self.model.lock().trace.violate(rule, detail);
+    }
+
+    /// Notes that a command has found nothing to act on, which fails a script unless it is generated.
+    fn note_mistake(&self, reason: impl Display) {
+        self.model.lock().trace.mistake = Some(reason.to_string());
+    }
+
+    fn expect_host(&self, id: &str) {
+        if !self.model.lock().hosts.contains_key(id) {
+            self.note_mistake(format!("there is no host {id}"));
+        }
     }
 
     /// Returns the first violation so far.

@@ -599,7 +599,7 @@ pub(super) fn choose(mut text: String, rng: &mut StdRng) -> String {
 }
 
 fn run(script: &[String]) -> Result<(), Violation> {
-    ScriptRunner::new().execute(&script.join("\n"))
+    ScriptRunner::tolerant().execute(&script.join("\n"))
 }
 
 /// Removes the commands and settings without which a script still fails.
@@ -765,7 +765,7 @@ mod counted {
                 let verdict = runner.execute(&std::mem::take(&mut generator.script).join("\n"));
                 verdict.unwrap_or_else(|violation| panic!("{}{violation}", runner.trace()));
             };
-            let runner = &mut ScriptRunner::new();
+            let runner = &mut ScriptRunner::tolerant();
             execute(runner, "cluster history={0|1|3}");
             execute(
                 runner,
@@ -812,7 +812,7 @@ mod counted {
                 for theme in [&GENERAL, &CLUSTER_VOLUMES, &SPECS, &STACK, &BACKUPS] {
                     let script = Generator::generate(theme, seed).join("\n");
                     let [first, second] = [(); 2].map(|()| {
-                        let mut runner = ScriptRunner::new();
+                        let mut runner = ScriptRunner::tolerant();
                         let verdict = runner.execute(&script);
                         format!("{}{verdict:?}", runner.trace())
                     });

@@ -53,7 +53,9 @@
 //! | `interrupt N [REQUEST]` | kills the leader during its next proposals, of which N still commit |
 //! | `power-cut TIME` | turns everything off; only the managers return, after this time |
 //!
-//! A refused request is output, not an error, so that any part of a script is a script too.
+//! A refused request is output, not an error, so that any part of a script is a script too. But a
+//! command fails if it has an unknown argument, or finds no host, service or process to act on. Only
+//! [generated scripts](ScriptRunner::tolerant) may name what is not there.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -96,6 +98,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 pub(super) struct ScriptRunner {
     pub sim: Simulation,
     pub runtime: Runtime,
+    is_tolerant: bool,
     _determinism: Determinism,
 }
 
@@ -111,8 +114,17 @@ impl ScriptRunner {
         ScriptRunner {
             sim: runtime.block_on(Simulation::new()),
             runtime,
+            is_tolerant: false,
             _determinism: determinism,
         }
+    }
+
+    /// Creates a runner that skips what a command cannot find. A random script cannot know which
+    /// processes run, and shrinking removes the commands that create hosts and services.
+    pub(super) fn tolerant() -> ScriptRunner {
+        let mut runner = ScriptRunner::new();
+        runner.is_tolerant = true;
+        runner
     }
 
     /// Runs commands, one per line, up to the first violation.
@@ -147,12 +159,22 @@ impl Runner for ScriptRunner {
                 }
             }
             sim.log(line);
-            let running = Box::pin(run_command(sim, command));
+
+            let mut args = command.consume_args();
+            let running = Box::pin(run_command(sim, &command.name, &mut args));
             let output = match tokio::time::timeout(COMMAND_TIMEOUT, running).await? {
                 Ok(output) => output,
                 Err(error) => format!("refused: {}", error.downcast::<Status>()?.message()),
             };
             output.lines().for_each(|line| sim.log(line));
+
+            args.reject_rest()?;
+            let mistake = sim.model.lock().trace.mistake.take();
+            if let Some(mistake) = mistake
+                && !self.is_tolerant
+            {
+                return Err(mistake.into());
+            }
             sim.verdict()?;
             Ok(output)
         })
@@ -167,12 +189,31 @@ pub(super) fn option<'a>(args: &mut ArgumentConsumer<'a>, key: &str) -> Option<&
     args.lookup(key).map(|argument| argument.value.as_str())
 }
 
-async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<String> {
-    let args = &mut command.consume_args();
-    match command.name.as_str() {
-        "show" => return Ok(show(sim, word(args).ok())),
-        "watch" => return Ok(watch(sim, word(args)?, parse_duration(word(args)?)?).await),
-        "fewest" => return Ok(fewest(sim, word(args)?, parse_duration(word(args)?)?).await),
+/// Takes the name of a service, which must have existed at some time. A mistyped name would look
+/// like a service in which nothing runs.
+fn known_service<'a>(sim: &Simulation, args: &mut ArgumentConsumer<'a>) -> ScriptResult<&'a str> {
+    let name = word(args)?;
+    if !sim.model.lock().trace.service_names.contains(name) {
+        sim.note_mistake(format!("there is no service {name}"));
+    }
+    Ok(name)
+}
+
+/// Runs a command, and consumes the arguments that it understands, even if a request is refused.
+async fn run_command(
+    sim: &mut Simulation,
+    verb: &str,
+    args: &mut ArgumentConsumer<'_>,
+) -> ScriptResult<String> {
+    match verb {
+        // Commands that look at the cluster.
+        "show" => return Ok(show(sim, known_service(sim, args).ok())),
+        "watch" => {
+            return Ok(watch(sim, known_service(sim, args)?, parse_duration(word(args)?)?).await);
+        }
+        "fewest" => {
+            return Ok(fewest(sim, known_service(sim, args)?, parse_duration(word(args)?)?).await);
+        }
         "nodes" => {
             let nodes = sim.model.lock().oracle.facts.nodes.clone();
             let texts = nodes
@@ -185,17 +226,19 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             let duration = parse_duration(word(args)?)?;
             return Ok(rollouts::follow_counts(sim, name, duration).await?);
         }
-        "count" => return Ok(count(sim, word(args).ok())),
-        "env" => return Ok(environments(sim, word(args)?)),
+        "count" => return Ok(count(sim, known_service(sim, args).ok())),
+        "env" => return Ok(environments(sim, known_service(sim, args)?)),
         "starts" => return Ok(starts(sim, word(args)?)?),
         "status" => return Ok(rollouts::status(sim, word(args)?).await?),
         "explain" => return Ok(rollouts::explain(sim, word(args)?).await?),
-        "why" => return Ok(doctor::why(sim, word(args)?).await?),
+        "why" => return Ok(doctor::why(sim, known_service(sim, args)?).await?),
         "await-drain" => return Ok(drains::wait(sim, word(args)?).await?),
+
+        // Checks, and the commands of other modules.
         "neglect" => recovery::neglect(sim).await,
         "doctor" => {
             let mut output = String::new();
-            for problem in doctor::consult(sim, word(args)?) {
+            for problem in doctor::consult(sim, known_service(sim, args)?) {
                 output += &doctor::follow(sim, &problem).await?;
             }
             return Ok(output);
@@ -207,6 +250,8 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
         "backup" => return backups::run_command(sim, args).await,
         "plan" => return plans::run_command(sim, args).await,
         "volume" => return volumes::run_command(sim, args).await,
+
+        // Time, new hosts and the managers.
         "wait" => sim.wait(parse_duration(word(args)?)?).await,
         "cluster" => set_up(sim, args).await?,
         "join" => {
@@ -239,6 +284,8 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 .for_each(Host::power_off);
             sim.managers.restart(parse_duration(word(args)?)?).await;
         }
+
+        // Events on the hosts.
         "unplug" => change_hosts(sim, args, Host::unplug),
         "plug-in" => change_hosts(sim, args, Host::plug_in),
         "power-off" => change_hosts(sim, args, Host::power_off),
@@ -256,10 +303,12 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 .filter(|it| it.status().state() == TaskState::Running);
             if let Some(task) = running.find(|it| service_name(it) == service) {
                 change_host(sim, id, |host| host.forge_report(task));
+            } else {
+                sim.note_mistake(format!("{service} has no running task"));
             }
         }
         "break" => {
-            let release = (word(args)?.to_owned(), word(args)?.to_owned());
+            let release = (known_service(sim, args)?.to_owned(), word(args)?.to_owned());
             for host in sim.model.lock().hosts.values_mut() {
                 host.broken_revisions.insert(release.clone());
             }
@@ -277,7 +326,7 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
             let (id, cpus) = (word(args)?, word(args)?.parse::<i64>()?);
             change_host(sim, id, |host| host.resize(cpus));
         }
-        verb @ ("crash" | "exit") => {
+        "crash" | "exit" => {
             let state = if verb == "crash" {
                 TaskState::Failed
             } else {
@@ -288,9 +337,9 @@ async fn run_command(sim: &mut Simulation, command: &Command) -> ScriptResult<St
                 host.kill(state, |task| task_ids.contains(&task.id));
             }
         }
-        verb => send_request(Operator(sim), verb, args).await?,
+
+        _ => send_request(Operator(sim), verb, args).await?,
     }
-    args.reject_rest()?;
     Ok(String::new())
 }
 
@@ -310,6 +359,7 @@ async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> Script
         };
         Operator(sim).configure_cluster(set_deadline).await;
     }
+
     for number in 1..=args.lookup_parse::<u32>("hosts")?.unwrap_or(3) {
         let id = format!("n{number}");
         sim.join(&id, &id).await;
@@ -322,13 +372,18 @@ async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> Script
 }
 
 fn change_host(sim: &Simulation, id: &str, change: impl FnOnce(&mut Host)) {
+    sim.expect_host(id);
     if let Some(host) = sim.model.lock().hosts.get_mut(id) {
         change(host);
     }
 }
 
 fn change_hosts(sim: &Simulation, args: &mut ArgumentConsumer<'_>, change: fn(&mut Host)) {
-    for id in args.rest_pos() {
+    let ids = args.rest_pos();
+    if ids.is_empty() {
+        sim.note_mistake("no host is named");
+    }
+    for id in ids {
         change_host(sim, &id.value, change);
     }
 }
@@ -349,12 +404,15 @@ fn starts(sim: &Simulation, service: &str) -> Result<String, Status> {
 }
 
 fn live_task_ids(sim: &Simulation, service: &str, slot: Option<u64>) -> Vec<String> {
-    let model = sim.model.lock();
-    live_containers(&model.hosts)
+    let ids: Vec<String> = live_containers(&sim.model.lock().hosts)
         .map(|container| &container.task)
         .filter(|task| service_name(task) == service && slot.is_none_or(|slot| slot == task.slot))
         .map(|task| task.id.clone())
-        .collect()
+        .collect();
+    if ids.is_empty() {
+        sim.note_mistake(format!("{service} has no such process"));
+    }
+    ids
 }
 
 async fn send_request(
@@ -363,7 +421,14 @@ async fn send_request(
     args: &mut ArgumentConsumer<'_>,
 ) -> ScriptResult<()> {
     let name = word(args)?;
+    if matches!(verb, "remove-stack" | "stop-stack" | "start-stack")
+        && operator.stack(name).is_empty()
+    {
+        operator.0.note_mistake(format!("there is no stack {name}"));
+    }
+
     match verb {
+        // Services, and what they refer to.
         "deploy" if operator.service(name).is_err() => {
             let mut service = objects::service(name);
             for argument in args.rest_key() {
@@ -372,8 +437,9 @@ async fn send_request(
             operator.create(service.spec.unwrap_or_default()).await?;
         }
         "deploy" | "update" => {
+            let settings = args.rest_key();
             let mut service = Service::clone(&*operator.service(name)?);
-            for argument in args.rest_key() {
+            for argument in settings {
                 configure(operator, &mut service, argument).await?;
             }
             operator
@@ -392,6 +458,8 @@ async fn send_request(
         "discard" => operator.discard(name).await?,
         "rollback" => operator.roll_back(name).await?,
         "remove" => operator.remove(name).await?,
+
+        // Stacks, the history and tasks.
         "remove-stack" => {
             for service in operator.stack(name) {
                 operator.remove(&service.spec().annotations().name).await?;
@@ -406,9 +474,13 @@ async fn send_request(
             } else {
                 request.stack = name.to_owned();
             }
-            let flags = args.rest_pos();
-            request.prune = flags.iter().any(|flag| flag.value == "prune");
-            request.dry_run = flags.iter().any(|flag| flag.value == "dry-run");
+            for flag in args.rest_pos() {
+                match flag.value.as_str() {
+                    "prune" => request.prune = true,
+                    "dry-run" => request.dry_run = true,
+                    other => return Err(format!("invalid argument '{other}'").into()),
+                }
+            }
             let ago = option(args, "ago").map(parse_duration).transpose()?;
             operator.restore(request, ago).await?;
         }
@@ -417,6 +489,8 @@ async fn send_request(
                 operator.remove_task(task_id).await?;
             }
         }
+
+        // Nodes and their volumes.
         "drain" | "force-drain" | "start-first-drain" => {
             let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
             let mut result = Ok(());
@@ -515,6 +589,7 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
     };
     let (key, value) = (argument.name(), argument.value.as_str());
     let spec = service.spec.get_or_insert_default();
+
     match key {
         "image" => container_mut(spec).image = value.to_owned(),
         "env" => {
@@ -674,12 +749,14 @@ fn show(sim: &Simulation, service: Option<&str>) -> String {
         }
         lines.push(line);
     }
+
     for task in model.oracle.facts.tasks.values() {
         let is_held = task.status().state() == TaskState::Assigned && !task.volumes.is_empty();
         if is_wanted(task) && (task.status().state() < TaskState::Assigned || is_held) {
             lines.push(format!("{} waits: {}", replica(task), task.status().err));
         }
     }
+
     lines.retain(|line| service.is_none() || line.split('.').next() == service);
     if lines.is_empty() {
         return "nothing runs".to_owned();
@@ -749,11 +826,36 @@ fn environments(sim: &Simulation, service: &str) -> String {
     lines.join("\n")
 }
 
+#[test]
+fn mistake_fails_a_script() {
+    let mut runner = ScriptRunner::new();
+    runner
+        .execute("cluster hosts=1\ndeploy web\nwait 5s")
+        .unwrap();
+
+    for (command, expected) in [
+        ("unplug n11", "no host n11"),
+        ("unplug", "no host is named"),
+        ("show wbe", "no service wbe"),
+        ("crash web slot=2", "no such process"),
+        ("stop-stack shop", "no stack shop"),
+        ("status web now", "invalid argument"),
+        ("backup create now", "invalid argument"),
+        ("rollback missing now", "invalid argument"),
+        ("restore web purne", "invalid argument"),
+        ("update web order=start-frist", "unknown order"),
+    ] {
+        let result = goldenscript::generate(&mut runner, &format!("{command}\n---\n"));
+        let error = result.expect_err(command).to_string();
+        assert!(error.contains(expected), "{command}: {error}");
+    }
+}
+
 /// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
 #[test]
 fn golden_scripts() {
     if let Some(path) = std::env::var_os("SWARM_TEST_SCRIPT") {
-        let mut runner = ScriptRunner::new();
+        let mut runner = ScriptRunner::tolerant();
         let verdict = runner.execute(&std::fs::read_to_string(path).expect("read the script"));
         println!("{}", runner.trace());
         return verdict.unwrap();

@@ -61,7 +61,6 @@ pub(super) async fn run_command(
             operator.set_availability(word(args)?, availability).await?;
         }
     }
-    args.reject_rest()?;
     Ok(String::new())
 }
 
@@ -98,9 +97,11 @@ fn parse_spec(args: &mut ArgumentConsumer<'_>) -> ScriptResult<VolumeSpec> {
         });
     }
     let access = spec.access_mode.get_or_insert_default();
-    if option(args, "scope") == Some("multi") {
-        access.set_scope(Scope::MultiNode);
-    }
+    access.set_scope(match option(args, "scope").unwrap_or("single") {
+        "single" => Scope::SingleNode,
+        "multi" => Scope::MultiNode,
+        other => return Err(format!("unknown scope: {other}").into()),
+    });
     access.set_sharing(match option(args, "sharing").unwrap_or("none") {
         "none" => Sharing::None,
         "readonly" => Sharing::ReadOnly,

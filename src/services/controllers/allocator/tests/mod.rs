@@ -19,7 +19,7 @@ use crate::storage::{Action, AnyObject, Change, EventBatch};
 
 /// Runs the golden scripts. Set `UPDATE_GOLDENFILES=1` to regenerate their output.
 #[test]
-fn scripts() {
+fn golden_scripts() {
     let directory = "src/services/controllers/allocator/tests/scripts";
     crate::testutil::golden::for_each_script(directory, |path| {
         goldenscript::run(&mut Harness::new(), path)

@@ -49,7 +49,24 @@ impl goldenscript::Runner for Harness {
             Some(key) => (key.as_str(), arg.value.as_str()),
             None => (arg.value.as_str(), ""),
         });
-        Ok(self.command(&command.name, &args.collect::<Vec<_>>()))
+        let args = Vec::from_iter(args);
+
+        // Random commands may name an object that is gone. In a stored script, that is a mistake.
+        let exists = match (command.name.as_str(), &args[..]) {
+            ("assign" | "state" | "stop", [(id, _), ..]) | ("rm", [("task", _), (id, _)]) => {
+                self.get::<Task>(id).is_some()
+            }
+            ("usage", [(id, _)]) | ("rm", [("network", _), (id, _)]) => {
+                self.get::<Network>(id).is_some()
+            }
+            ("rm", [("service", _), (id, _)]) => self.get::<Service>(id).is_some(),
+            ("rm", [("node", _), (id, _)]) => self.get::<Node>(id).is_some(),
+            _ => true,
+        };
+        if !exists {
+            return Err("no such object".into());
+        }
+        Ok(self.command(&command.name, &args))
     }
 
     fn end_block(&mut self) -> Result<String, Box<dyn Error>> {

@@ -1083,8 +1083,8 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
             .for_each(|spec| task_mut(spec).force_update = 0);
         specs
     };
-    // Drops the specs that newer records repeat.
 
+    // Drops the specs that newer records repeat.
     f.sweep_after(0, &[]).await;
     for (record, state) in records.iter().zip(states) {
         if !state.is_empty() {

@@ -499,6 +499,7 @@ impl Facts {
 
     fn observe_service(&mut self, service: &Arc<Service>, trace: &mut Trace) {
         let name = &service.spec().annotations().name;
+        trace.service_names.insert(name.clone());
         let status = service.update_status();
         let old = self.services.insert(name.clone(), service.clone());
         if old
