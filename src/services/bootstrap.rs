@@ -279,6 +279,8 @@ mod tests {
             ca_passphrases: Arc::default(),
             unlock_key: Some(key.clone()),
         };
+
+        // The first leader creates the cluster, the default networks and its own node.
         assert!(
             ensure_initial_objects(&store.store(), &config("first"))
                 .await
@@ -294,9 +296,12 @@ mod tests {
             read.unwrap()
         };
         let (clusters, networks, nodes) = objects();
-        // The networks are `ingress`, `bridge` and `host`.
-        assert_eq!((clusters.len(), networks.len(), nodes.len()), (1, 3, 1));
+        assert_eq!(clusters.len(), 1);
+        assert_eq!(networks.len(), ["ingress", "bridge", "host"].len());
+        assert_eq!(nodes.len(), 1);
         assert_eq!(nodes[0].role, NodeRole::Manager as i32);
+
+        // The cluster has the unlock key with which that manager was started.
         let [entry] = clusters[0].unlock_keys.as_slice() else {
             panic!("{:?}", clusters[0].unlock_keys.len());
         };

@@ -14,6 +14,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     if !engine_available() {
         return;
     }
+
     let lan = Lan::new();
     let hosts = [lan.add_host(), lan.add_host()];
     let manager = Swarmd::start_on(&hosts[0], &[]);
@@ -24,6 +25,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     ctl("network create --attachable --subnet 10.60.0.0/24 open");
     ctl("network create closed");
 
+    // A plain container gets the address that it asks for on an attachable network.
     docker(&format!(
         "run -d --name fixed --network open --ip 10.60.0.77 {IMAGE} sleep 1000"
     ));
@@ -36,9 +38,12 @@ fn worker_uses_attachable_and_predefined_networks() {
         let ping = docker(&format!("run --rm --network open {IMAGE} ping -c 1 fixed"));
         assert!(ping.contains("from 10.60.0.77"), "{ping}");
     }
+
+    // Any other network refuses it.
     let output = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("not manually attachable"), "{error}");
+
     // The network "open" cannot be removed while the container "fixed" uses it.
     assert!(
         !manager
@@ -47,6 +52,7 @@ fn worker_uses_attachable_and_predefined_networks() {
             .success()
     );
 
+    // Removing the container frees its address, and the network can go.
     docker("rm -f fixed");
     wait_for("the attachments are released", TIMEOUT, || {
         let status = manager.ctl_json(&words("network inspect --raw open"))["status"].take();
@@ -60,6 +66,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     });
     ctl("network rm open");
 
+    // Services can use the Engine's own networks.
     for network in ["bridge", "host"] {
         ctl(&format!(
             "service create --name on-{network} --network {network} --update-monitor=1ms \

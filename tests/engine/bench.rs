@@ -93,6 +93,7 @@ fn commands_on_a_large_swarm() {
     if !engine_available() {
         return;
     }
+
     let lan = Lan::new();
     let [mut pair, engine] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
     let swarmd = pair.swarmd().pid();
@@ -102,6 +103,7 @@ fn commands_on_a_large_swarm() {
     ];
     servers.iter().for_each(|(_, machine, _)| populate(machine));
 
+    // Measure each command on both servers.
     let deploy = "{ printf 'version: \"3.8\"\\nservices:\\n'
                     printf '  app%d: {image: busybox}\\n' $(seq 50)
                   } | docker stack deploy --resolve-image never -c - new$run";
@@ -126,6 +128,7 @@ fn commands_on_a_large_swarm() {
     let list = requests("/services?status=true", 20);
     print_latency("service list with task counts", &pair, &list);
 
+    // Measure the cost of clients that wait for a service to converge.
     let scale =
         |number| Background::start(&pair, &format!("exec docker service scale s{number}=10"));
     let clients: Vec<_> = (0..10).map(scale).collect();

@@ -168,6 +168,7 @@ mod slow {
         if !engine_available() {
             return;
         }
+
         let mut managers = start_managers(3);
         let engine = Engine::start();
         // Use one follower's token to join through the other.
@@ -175,6 +176,7 @@ mod slow {
         let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
         let token = managers[token_source].token("worker");
         let id = join(&engine, &token, &managers[join_target]);
+
         let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
         let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
         managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
@@ -201,6 +203,8 @@ mod slow {
             wait_converged(&managers);
             assert_eq!(container_states(&engine), before, "round {round}");
         }
+
+        // The Engine has found each new leader in time.
         println!(
             "READY again after {recovery_times:?}; states seen: {:?}",
             monitor.states()
@@ -208,6 +212,7 @@ mod slow {
         for time in &recovery_times {
             assert_within(*time, READY_AGAIN_WITHIN);
         }
+
         // The Engine receives assignments from the new leader.
         let old_containers = engine.running_containers();
         scale(&managers[0], 4);
@@ -216,6 +221,8 @@ mod slow {
             old_containers.iter().all(|id| current.contains(id)),
             "{old_containers:?} {current:?}"
         );
+
+        // It was never marked down.
         let states = monitor.states();
         let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
         assert!(states.iter().all(is_up), "{states:?}");

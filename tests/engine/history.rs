@@ -36,6 +36,8 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     if !engine_available() {
         return;
     }
+
+    // Three managers send their notifications to one file, and run a stack.
     let lan = Lan::new();
     let inbox = tempfile::NamedTempFile::new().unwrap();
     let inbox = inbox.path().display().to_string();
@@ -54,7 +56,8 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     second.wait_output(SECRET, "needle-value");
     let specs = second.sh(SPECS);
 
-    // Through the proxy and a follower, with a header that claims another user.
+    // Remove the stack through the proxy and a follower, with a header that claims another user.
+    // Then lose the leader.
     let socket = third.socket().display().to_string();
     third.sh(&format!(
         r#"cd "$STATE/.."; chmod 755 .; chmod 666 {socket}
@@ -67,6 +70,7 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
         "",
     );
 
+    // The history names the real user and host for each object.
     let removals =
         "swarmctl history --stack shop | awk '$5 == \"remove\" {print $3, $4, $6}' | sort";
     let objects = [
@@ -79,12 +83,13 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     second.wait_output(removals, &expected.join("\n"));
     second.wait_output("docker ps -q", "");
 
+    // A restore brings back the same specs, and the secret's value.
     let plan = third.sh("swarmctl history restore --stack shop");
     assert_contains(&plan, "create  secret   shop_key");
     second.wait_output(SECRET, "needle-value");
     assert_eq!(second.sh(SPECS), specs);
 
-    // Each wait is limited to a minute.
+    // An automatic rollback is notified once, and a manager that is cut off reports that itself.
     second.sh(
         "docker service update -d --update-failure-action rollback --entrypoint /missing shop_web",
     );

@@ -144,6 +144,8 @@ mod slow {
         if !engine_available() {
             return;
         }
+
+        // Three Engines are the managers.
         let lan = Lan::new();
         let mut first = init(&lan);
         let mut second = join(&lan, &first, "manager");
@@ -157,6 +159,7 @@ mod slow {
             .engine
             .docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
 
+        // `swarmd` takes over the third one's membership.
         let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
         wait_output(&first, count_reachable, "3");
         // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the
@@ -166,6 +169,7 @@ mod slow {
             --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
             grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
         wait_output(&first, node_query, "2");
+
         // If the Engine's node is removed and joins again, it must not copy the drain from
         // `swarmd`.
         let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
@@ -176,6 +180,7 @@ mod slow {
         pair.swarmd().start_and_wait_ready();
         wait_output(&first, node_query, "2");
         wait_output(&first, count_reachable, "3");
+
         // With `second` down, this write needs the imported member's acknowledgment. Once `first`
         // is down instead, only the imported member has the write and can be elected.
         second.engine.stop();
@@ -194,6 +199,8 @@ mod slow {
                 .then_some(())
                 .ok_or(status.to_string())
         });
+
+        // Under its own leadership, the pair appears as one active manager.
         first.engine.restart();
         wait_output(&first, count_reachable, "3");
         pair.wait_output(

@@ -250,6 +250,8 @@ mod slow {
         if !engine_available() {
             return;
         }
+
+        // Start three managers whose clocks the test can move.
         let lan = Lan::new();
         let mut managers: Vec<Swarmd> = Vec::new();
         for _ in 0..3 {
@@ -264,6 +266,8 @@ mod slow {
             managers.push(node);
         }
         wait_converged(&managers);
+
+        // A client on one Engine reaches a server on another.
         let hosts = [lan.add_host(), lan.add_host()];
         let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
         start_client(&client_engine);
@@ -292,16 +296,20 @@ mod slow {
                     .ok_or_else(String::new)
             })
         };
+
         // The keys rotate every 12 hours.
         let leader = rotate(&mut managers, 13);
         create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "first", "first");
+
         managers.remove(leader).kill();
         // After the second rotation, gossip is encrypted with a key that did not exist at the
         // start.
         rotate(&mut managers, 26);
         create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "second", "second");
+
+        // The first service has kept its addresses and its container throughout.
         assert_eq!(addresses(), before);
         assert!(server_engine.running_containers().contains(&containers[0]));
     }

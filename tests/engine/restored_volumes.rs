@@ -15,6 +15,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     if !engine_available() {
         return;
     }
+
+    // Back up a host whose services are named after what will happen to their volumes.
     let lan = Lan::new();
     let mut old = Machine::start(&lan, Setup::Pair);
     // After a revert, the Engine needs the default port.
@@ -53,6 +55,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     assert_contains(&report, &remedy);
     assert_contains(&report, "`swarmctl volume accept --allow-empty empty`");
     new.sh("docker service rm removed");
+
+    // Only the services that have their data, or need none, get a container.
     let assert_has_data = |service: &str| {
         let read = "sh -c 'stat -c %u:%a /data; cat /data/table'";
         let script = format!("docker exec $(docker ps -q -f name=^{service}) {read}");
@@ -61,6 +65,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     assert_has_data("copied");
     new.wait_output(PREPARED, "copied plain");
     new.sh(&format!("test ! -e {to}/late"));
+
+    // The others say what they wait for.
     let wait = "waits for volume late, which is absent or empty";
     for command in ["docker service ps --no-trunc", "swarmctl service explain"] {
         new.wait_contains(&format!("{command} late || true"), wait);
@@ -69,6 +75,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         &format!("({DOCTOR}) | grep -c 'CRITICAL volume_unavailable'"),
         "3",
     );
+
+    // Neither a revert nor a mistaken `volume accept` ends that wait.
     let refusal = swarmctl_migrate(&new, &format!("revert --force {BACKUPS}")).unwrap_err();
     assert_contains(&refusal, "volumes of a restored host: empty, late\n");
     new.assert_fails("swarmctl volume accept late", "without data");

@@ -83,6 +83,7 @@ mod slow {
         if !engine_available() {
             return;
         }
+
         let lan = Lan::new();
         let (engine, ip, token) = start_engine_manager(&lan);
         let flags = [
@@ -92,6 +93,7 @@ mod slow {
             "--join-token",
             &token,
         ];
+
         let spawn_held_at = |failpoint| {
             let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
             node.hold_at(failpoint);
@@ -134,6 +136,8 @@ mod slow {
             third.wait_line("old raft ID");
             assert!(!third.wait_exit().success());
         }
+
+        // With its earlier state, the node is a member again.
         std::fs::remove_dir_all(third.state_dir()).unwrap();
         std::fs::rename(saved.state_dir(), third.state_dir()).unwrap();
         third.flags = join_flags;

@@ -106,6 +106,7 @@ fn containers_are_updated_and_rolled_back() {
     if !engine_available() {
         return;
     }
+
     let manager = Swarmd::start(&[]);
     let engine = Engine::start();
     engine.docker(&["tag", IMAGE, NEXT_IMAGE]);

@@ -21,6 +21,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     if !engine_available() || !postgres::available() {
         return;
     }
+
     let shared = cleanup::directory_on_disk();
     std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
     let write = |name: &str, data: &str| std::fs::write(shared.path().join(name), data).unwrap();
@@ -41,6 +42,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     for machine in [&manager, &worker] {
         machine.sh(&format!("docker import {} postgres-test:1", tar.display()));
     }
+
     let data = std::fs::canonicalize("tests/data/variables").unwrap();
     manager.sh(&format!("cp {}/* {dir}", data.display()));
     let in_dir = |script: &str| format!("cd {dir}; {script}");
@@ -87,12 +89,15 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     manager.sh("docker service rollback -d shop_web");
     wait_login(&manager, "shop_web", "v1", "r2");
 
+    println!("no answer or log has the password");
     let answers = manager.sh(&in_dir("sh -e read-everything 2>&1"));
     assert_contains(&answers, "PGPASSWORD={{secret");
     logs += &manager.swarmd().read_log().join("\n");
     for text in [answers, refusal, logs, worker.engine.log()] {
         assert_eq!(text.lines().find(|line| line.contains(MARKER)), None);
     }
+
+    println!("the templates allow a downgrade, but no revert");
     assert_contains(&manager.sh("swarmctl cluster check-downgrade"), "can run");
     manager.assert_fails(
         "swarmctl migrate plan --revert",

@@ -80,6 +80,7 @@ fn valid_templates_expand() {
 #[test]
 fn invalid_templates_report_the_cause() {
     for (template, reason) in [
+        // Fields that do not exist.
         (
             "{{if .Missing.x}}{{end}}",
             "can't evaluate field Missing in a context",
@@ -98,6 +99,7 @@ fn invalid_templates_report_the_cause() {
         ),
         ("{{.Service.Name.x}}", "can't evaluate field x in a string"),
         ("{{.Task.Labels}}", "can't evaluate field Labels in a task"),
+        // Malformed actions.
         (
             "{{.Service.Labels.a-b}}",
             "unexpected character '-' in an action",
@@ -108,10 +110,12 @@ fn invalid_templates_report_the_cause() {
         ("{{}}", "missing value for command"),
         ("{{if}}{{end}}", "missing value for if"),
         ("{{.Task.ID |}}", "missing value for command"),
+        // Unknown functions and variables.
         ("{{nofunction}}", "function \"nofunction\" not defined"),
         ("{{env \"HOME\"}}", "function \"env\" not defined"),
         ("{{$x}}", "undefined variable \"$x\""),
         ("{{if $x := 1}}{{end}}{{$x}}", "undefined variable \"$x\""),
+        // Unbalanced blocks.
         ("{{end}}", "unexpected {{end}}"),
         ("{{else}}", "unexpected {{else}}"),
         ("{{if 1}}", "unclosed {{if}}"),
@@ -120,6 +124,7 @@ fn invalid_templates_report_the_cause() {
             "expected {{end}}, found {{else}}",
         ),
         ("{{break}}", "{{break}} outside {{range}}"),
+        // Malformed literals, comments and pipelines.
         ("{{\"open}}", "unterminated quoted string"),
         ("{{\"\\q\"}}", "invalid escape sequence in a quoted string"),
         ("{{`open}}", "unterminated raw quoted string"),
@@ -139,6 +144,7 @@ fn invalid_templates_report_the_cause() {
             "can't give arguments to something that is not a function",
         ),
         ("{{$a, $b := 1}}", "too many declarations"),
+        // Wrong arguments.
         ("{{join}}", "join needs a separator"),
         ("{{join \",\" 1}}", "join expected a string, got a number"),
         ("{{eq .Task.Slot 10}}", "incompatible types for comparison"),

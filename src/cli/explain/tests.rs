@@ -233,6 +233,7 @@ async fn each_stage_is_explained() {
     let networks = &mut spec.task.get_or_insert_default().networks;
     networks.push(NetworkAttachmentConfig::default());
 
+    // Store one task in each stage.
     let mut down = node("worker-2", 0);
     down.status.get_or_insert_default().state = node_status::State::Down as i32;
     let mut failed = task(&web, 5, TaskState::Failed, "worker-1");
@@ -258,6 +259,8 @@ async fn each_stage_is_explained() {
     ];
     let nodes = vec![node("worker-1", 0), down];
     let fixture = Fixture::new(nodes, vec![web, networked], tasks).await;
+
+    // Each task is explained by its stage and the reason why it is there.
     for (id, stage, reason) in [
         ("net1", "allocation", "waiting for the allocator"),
         (
@@ -284,6 +287,8 @@ async fn each_stage_is_explained() {
         assert!(output.contains(&format!("Stage:   {stage}\n")), "{output}");
         assert!(output.contains(reason), "{reason}: {output}");
     }
+
+    // The explanation of the service sums them up.
     let output = fixture.explain_service("web").await;
     // `web3` is on a down node, so only `web4` counts. Slots 5 and 7 to 9 have no active task.
     assert!(output.contains("Running:  1 of 9\n"), "{output}");
@@ -291,6 +296,8 @@ async fn each_stage_is_explained() {
         output.contains("4 replicas: their tasks have ended"),
         "{output}"
     );
+
+    // An unknown task is an error.
     let missing = ExplainTaskRequest {
         task_id: "ghost".to_owned(),
     };

@@ -322,6 +322,7 @@ mod tests {
                 .to_vec()
         };
         let (a, b) = (encrypted_with("a"), encrypted_with("b"));
+
         // Columns: current passphrase, previous passphrase, stored key, and the passphrase that
         // encrypts the result. "" means no passphrase. `Ok("garbage")` means that the input, which
         // is not a key, is returned unchanged.
@@ -341,6 +342,7 @@ mod tests {
             ("c", "a", &b, Err(CaKeyError::Locked)),
             ("", "a", &b, Err(CaKeyError::Locked)),
         ];
+
         for (row, (current, previous, stored, expected)) in rows.into_iter().enumerate() {
             let result = with_passphrases(current, previous).protect(stored);
             let result_passphrase = match expected {
@@ -351,6 +353,8 @@ mod tests {
                 }
             };
             let result = result.unwrap();
+
+            // The stored bytes change only if their protection does.
             let protection_changed = match (current, previous) {
                 ("", "") => false,
                 _ => {
@@ -366,6 +370,8 @@ mod tests {
             if result_passphrase == "garbage" {
                 continue;
             }
+
+            // The expected passphrase opens the result, which is still the same key.
             let expected = match result_passphrase {
                 "" => Protection::Plain,
                 _ => Protection::Current,
@@ -379,6 +385,8 @@ mod tests {
                 .open(&result)
                 .unwrap();
             assert_eq!(public_key_of(&opened), public_key_of(&plain), "row {row}");
+
+            // Other passphrases can read it only if it is not encrypted.
             let with_wrong_passphrases = with_passphrases("x", "y").protection(&result).unwrap();
             assert_eq!(
                 with_wrong_passphrases == Protection::Plain,

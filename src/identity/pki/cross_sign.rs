@@ -152,6 +152,7 @@ mod tests {
             ("rsa", openssl_root(dir, "rsa", "genrsa")),
             ("rsa1", openssl_root(dir, "rsa1", "genrsa -traditional")),
         ];
+
         let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
         for (name, root) in &roots {
             write(&format!("{name}.root"), root.roots_pem());
@@ -163,6 +164,8 @@ mod tests {
             role: Role::Manager,
             organization: "cluster",
         };
+
+        // Rotate from each root to each other one, and issue a certificate during the rotation.
         for (old_name, old) in &roots {
             for (new_name, new) in &roots {
                 if old_name == new_name {
@@ -180,6 +183,8 @@ mod tests {
                 let issued = rotating_ca.issue(&csr, names, SystemTime::now()).unwrap();
                 write("cross", &cross);
                 write("issued", &issued);
+
+                // Both roots accept that certificate, in OpenSSL and in our own verifier.
                 for root in [old_name, new_name] {
                     for purpose in ["sslclient", "sslserver"] {
                         let root = format!("{root}.root");
@@ -192,12 +197,15 @@ mod tests {
                 for verifier in [old, new] {
                     verifier.verify(&issued, SystemTime::now()).unwrap();
                 }
+
                 // The old root alone must not suffice.
                 let without_intermediate =
                     ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
                 let (_, succeeded) = openssl(dir, &without_intermediate);
                 assert!(!succeeded, "{old_name} {new_name}");
             }
+
+            // OpenSSL also accepts the request that an external CA would get.
             let request = old.cross_sign_request().unwrap();
             write("ca-csr", &request.csr);
             let arguments = ["req", "-in", "ca-csr", "-noout", "-verify", "-text"];

@@ -472,28 +472,14 @@ mod tests {
 
     #[test]
     fn only_public_key_is_taken_from_csr() {
+        // The request asks for another subject, a foreign DNS name and the rights of a CA.
         let dir = tempfile::tempdir().unwrap();
-        let arguments = [
-            "req",
-            "-new",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:prime256v1",
-            "-nodes",
-            "-keyout",
-            "key",
-            "-subj",
-            "/O=evil/OU=swarm-manager/L=here/CN=other",
-            "-addext",
-            "subjectAltName=DNS:docker.com",
-            "-addext",
-            "basicConstraints=critical,CA:TRUE",
-            "-out",
-            "csr",
-        ];
-        openssl_ok(dir.path(), &arguments);
+        let command = "req -new -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout key \
+            -subj /O=evil/OU=swarm-manager/L=here/CN=other -addext subjectAltName=DNS:docker.com \
+            -addext basicConstraints=critical,CA:TRUE -out csr";
+        openssl_ok(dir.path(), &Vec::from_iter(command.split(' ')));
         let csr = fs::read(dir.path().join("csr")).unwrap();
+
         let root = RootCa::generate(now()).unwrap();
         for (role, dns) in [
             (
@@ -505,6 +491,7 @@ mod tests {
                 vec!["swarm-manager", names(Role::Manager).node_id, "swarm-ca"],
             ),
         ] {
+            // The certificate has only the names and uses of the node's role.
             let issued = root.issue(&csr, names(role), now()).unwrap();
             let issued_leaf = leaf(&issued);
             assert_eq!(issued_leaf.dns_names, dns);
@@ -526,6 +513,8 @@ mod tests {
                 assert!(text.contains(expected), "{expected} in {text}");
             }
             assert!(!text.contains("docker.com"), "{text}");
+
+            // It chains to the root.
             let verified = root.verify(&issued, now()).unwrap();
             let signer = &root.roots().certificates()[0];
             assert_eq!(verified.issuer_subject, signer.subject);

@@ -289,10 +289,10 @@ mod tests {
             state_dir: dir.clone(),
             stored: StoredFence::load(dir, epoch, raft_id),
         };
-        let is_probed = [0, 1, FORMER_MEMBER_ROUNDS]
-            .map(|round| monitor.targets(round, Vec::new()).contains("former:1"));
+        let mut probing_rounds = vec![0, 1, FORMER_MEMBER_ROUNDS];
+        probing_rounds.retain(|round| monitor.targets(*round, Vec::new()).contains("former:1"));
         member.stop().await.unwrap();
 
-        assert_eq!(is_probed, [true, false, true]);
+        assert_eq!(probing_rounds, [0, FORMER_MEMBER_ROUNDS]);
     }
 }

@@ -842,11 +842,11 @@ mod tests {
             tx.create(service(id)).map(|_| ())
         });
         let results = results.await.expect("batch");
-        let results: Vec<bool> = results
+        let results: Vec<&str> = results
             .into_iter()
-            .map(|(_, created)| created.is_some())
+            .map(|(_, created)| created.map_or("failed", |()| "created"))
             .collect();
-        assert_eq!(results, [true, false, true]);
+        assert_eq!(results, ["created", "failed", "created"]);
         assert_eq!(store.len(Table::Service), 3);
 
         // An error that does not concern one item fails the whole batch when it is committed.

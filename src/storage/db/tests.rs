@@ -191,6 +191,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     db.db = DB::open_cf_descriptors(&old_options, &path, families).unwrap();
     manifest::record_length(&path).unwrap();
 
+    // Write 30 batches, and flush the families at different points.
     for index in 0..30 {
         put_in_all_families(&db, index);
         match index {
@@ -204,6 +205,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
     drop(db);
     let mut files = files::children(&path).unwrap();
     files.sort();
+
     // Opens a copy in which `changed` has other content, or is missing.
     let open_with = |changed: &Path, content: Option<&[u8]>| {
         let scratch = tempfile::tempdir().unwrap();
@@ -221,6 +223,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
         db.map(count_batches).map_err(|error| error.kind())
     };
 
+    // Delete each WAL file, cut it in half, and flip a bit in it.
     let wals = Vec::from_iter(
         files
             .iter()
@@ -243,6 +246,7 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
         }
     }
 
+    // Cut the manifest at every 20th byte.
     let current = std::fs::read_to_string(path.join("CURRENT")).unwrap();
     let manifest = path.join(current.trim_end());
     let content = std::fs::read(&manifest).unwrap();

@@ -318,6 +318,8 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
         store.apply(vec![entry]).unwrap();
         assert_eq!(store.discarded_indexes().unwrap().len(), 0);
     };
+
+    // The receiver has four configs, of which the snapshot keeps one and changes another.
     let (_dir, state_dir) = empty_member();
     let stores = open_stores(&state_dir);
     let old_db_path = stores.db.path().to_owned();
@@ -335,6 +337,8 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
     ];
     create(&source, 5, new);
     let membership = apply_membership(&source);
+
+    // Transfer the snapshot, which has the index 1000 and the term 3.
     let incoming = Incoming::new(state_dir.clone(), store.clone());
     let spool = |outgoing: &OutgoingSnapshot| {
         let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
@@ -345,6 +349,7 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
     spool(&OutgoingSnapshot::from_store(&source).unwrap());
     assert!(incoming.accept(1000, 3).unwrap());
 
+    // An interrupted install can be repeated, even while a view is open.
     let mut events = store.watch(&[Interest::Table(Table::Config)]);
     // The closure is `should_continue`.
     let interrupted = incoming.install(&|| false);
@@ -356,11 +361,14 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
         assert_eq!(gone.unwrap().id, "gone");
         assert!(old_db_path.exists());
     });
+
+    // Subscribers learn of the gap, and new views see only the snapshot's objects.
     let error = events.try_recv().unwrap_err();
     assert_eq!(error, RecvError::Lagged(Gap::Snapshot(1000)));
     let named = store.view(|tx| tx.find::<Config>(By::Name("name-of-gone".into())));
     assert_eq!(named.unwrap()[0].id, "new");
-    assert_eq!((store.applied(), store.len(Table::Config)), (1000, 3));
+    assert_eq!(store.applied(), 1000);
+    assert_eq!(store.len(Table::Config), 3);
     assert!(check_store(&store).unwrap().is_clean());
     assert!(!old_db_path.exists(), "the old database should be removed");
     store.finish_install().unwrap();

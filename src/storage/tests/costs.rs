@@ -73,6 +73,7 @@ async fn status_change_writes_less_than_one_kib() {
 async fn deleted_objects_use_no_space() {
     let store = TestStore::new();
     for cycle in 0..5 {
+        // Create objects of four kinds. Each cycle gives the same IDs other names.
         let mut batch = store.batch();
         for number in 0..20 {
             let id = format!("s{number}");
@@ -115,6 +116,8 @@ async fn deleted_objects_use_no_space() {
         batch.commit().await.unwrap();
         // Most of the 80 objects are cached, so the check for an empty cache below is meaningful.
         assert!(store.cached_objects().0 >= 60);
+
+        // Delete them all.
         let removed = store.update::<_, StoreError>(|tx| {
             for number in 0..20 {
                 tx.delete::<Service>(&format!("s{number}"))?;
@@ -125,6 +128,8 @@ async fn deleted_objects_use_no_space() {
             Ok(())
         });
         removed.await.unwrap();
+
+        // Nothing is left in the counts, the cache or any column family.
         assert!(Table::ALL.into_iter().all(|table| store.len(table) == 0));
         assert_eq!(store.cached_objects(), (0, 0));
         let prefix = By::NamePrefix(String::new());

@@ -191,6 +191,8 @@ mod counted {
             0 => TaskState::Failed,
             _ => TaskState::Running,
         };
+
+        // A task's number decides its node, service and state.
         let mut batch = store.batch();
         for number in 0..total {
             let object = Task {
@@ -210,6 +212,8 @@ mod counted {
             created.unwrap();
         }
         batch.commit().await.unwrap();
+
+        // After a restart, each index returns exactly the tasks with the matching numbers.
         let store = store.reopen();
         let expected = |predicate: &dyn Fn(u64) -> bool| -> Vec<String> {
             let numbers = (0..total).filter(|number| predicate(*number));
@@ -233,6 +237,7 @@ mod counted {
             slot: 11,
         };
         assert_eq!(ids::<Task>(&store, slot), ["000011"]);
+
         // Move one task to another node.
         let moved = store.update::<_, StoreError>(|tx| {
             let old = tx.get::<Task>("000300")?.ok_or(StoreError::NotExist)?;

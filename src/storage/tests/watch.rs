@@ -236,6 +236,7 @@ mod counted {
                 }
             }
         });
+
         // Subscribe at various points while the writer runs.
         let mut subscribers = Vec::new();
         while !writer.is_finished() && subscribers.len() < 50 {
@@ -249,12 +250,15 @@ mod counted {
                 tokio::task::yield_now().await;
             }
         }
+
         writer.await.unwrap();
         let tasks = store.view(|tx| tx.find::<Task>(By::All)).unwrap();
         let expected: BTreeMap<_, _> = tasks
             .into_iter()
             .map(|task| (task.id.clone(), task))
             .collect();
+
+        // Each subscriber reaches the final state by applying its events to its own view.
         for ((view_index, mut state), mut events) in subscribers {
             let mut last = view_index;
             while let Some(batch) = events.try_recv().unwrap() {

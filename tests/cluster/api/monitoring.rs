@@ -140,6 +140,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     nodes[1].spawn();
     nodes.iter().for_each(wait_no_findings);
 
+    // A locked manager says so, and reports no objects.
     let key = enable_autolock(&nodes);
     nodes[1].kill();
     nodes[1].spawn();
@@ -151,6 +152,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         .filter(|line| line.starts_with("swarm_manager_"));
     assert!(gauges.all(|line| line.ends_with(" 0")), "{metrics}");
     let unlock = commands(&locked, "manager_locked").remove(0);
+
     // Until its next probe, the first manager knows only that the second is unreachable.
     wait_for("doctor knows that the peer is locked", TIMEOUT, || {
         let checks = ["quorum_lost", "manager_unreachable"];
@@ -163,6 +165,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     // One manager is reachable and two are needed.
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
+    // Doctor's command unlocks it, which clears the findings.
     let [_, key_file] = write_unlock_key(&nodes[1], &key);
     let unlock = format!("{unlock} <{key_file}");
     run(&nodes[1], &unlock);
@@ -181,6 +184,8 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable", "certificate_expiring"],
     );
+
+    // Once the quorum is back, doctor's command renews it.
     nodes[1].start_and_wait_for_socket();
     run(&nodes[1], &unlock);
     wait_converged(&nodes);

@@ -34,6 +34,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let mut node = Swarmd::start(&["--executor=sim"]);
     let try_sh = shell(&node);
     let sh = |script: &str| try_sh(script).expect(script);
+
+    // Create a stack, note the time, and change a variable and the scale. The diff has both.
     sh(&format!(
         "stack=com.docker.stack.namespace=shop; echo 'a long passphrase' > passphrase
         printf {VALUE} | ctl secret create --label $stack key -
@@ -51,6 +53,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     assert_eq!(changed.len(), 4, "{diff}");
     assert!(changed.contains(&"+-A=second".to_owned()), "{diff}");
 
+    // A restore to that time is recorded as one more update.
     sh("ctl history restore --stack shop --at $(cat between)");
     let spec = sh("ctl service inspect web --format '{{.Spec.TaskTemplate.ContainerSpec.Env}}'");
     assert_contains(&spec, "A=first");
@@ -61,6 +64,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     assert_eq!(rows[0]["actor"]["user"], sh("id -un"));
     assert_eq!(rows[0]["actor"]["listener"], "control");
 
+    // Remove the stack. Only `--show-secrets` reveals the value that the history has kept.
     sh(
         "ctl backup create --dir $PWD/sealed --passphrase-file passphrase
         ctl service rm web; ctl secret rm key
@@ -85,6 +89,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         VALUE_BASE64,
     );
 
+    // `swarm-db` decodes the history's records, but hides secrets and variables.
     let records = sh("db inspect --limit 0 removed/backup-*
         for name in $(db ls removed/backup-* history | awk 'NR > 1 {print $1}'); do
             db get removed/backup-* history $name
@@ -102,6 +107,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         assert!(!records.contains(secret), "{records}");
     }
 
+    // After a purge, the history can no longer restore the stack.
     sh("ctl history purge key; ctl backup create --dir $PWD/purged");
     assert!(!sh("db ls purged/backup-* resource").contains("history/d/"));
     let purged = sh("db diff removed/backup-* purged/backup-* | tr -s ' '");
@@ -109,6 +115,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let refusal = try_sh("ctl history restore --stack shop").unwrap_err();
     assert_contains(&refusal, "In the way: service web: secret key not found");
 
+    // The encrypted backup still can, with the secret's value.
     sh("ctl history restore --stack shop --from sealed/backup-* --passphrase-file passphrase");
     assert_contains(&sh("ctl service inspect web"), "A=first");
     assert!(try_sh("printf x | ctl secret create key -").is_err());
@@ -122,6 +129,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         &sh(&format!("db history {state} --stack shop")),
         "by restore",
     );
+
+    // The value has never been logged.
     let log = node.read_log().join("\n");
     assert_contains(&log, "request refused");
     assert!(!log.contains(VALUE) && !log.contains(VALUE_BASE64));

@@ -24,6 +24,7 @@ fn global_services_and_jobs_from_the_command_line() {
         row.expect("the service is listed").clone()
     };
 
+    // A global service runs one task on the only node.
     let args = [
         "--mode=global",
         "--update-monitor=1ms",
@@ -33,11 +34,10 @@ fn global_services_and_jobs_from_the_command_line() {
     ];
     assert!(create("agent", &args).status.success());
     let agent = service_row("agent");
-    assert_eq!(
-        (&agent["running"], &agent["desired"]),
-        (&1.into(), &1.into())
-    );
+    assert_eq!(agent["running"], 1);
+    assert_eq!(agent["desired"], 1);
 
+    // The CLI waits until a replicated job has completed.
     let args = ["--mode", "replicated-job", "--replicas", "4"];
     let import = create(
         "import",
@@ -46,14 +46,9 @@ fn global_services_and_jobs_from_the_command_line() {
     assert!(import.status.success(), "{import:?}");
     // For a job, `completions` is `--replicas` and `desired` excludes the completed tasks.
     let import = service_row("import");
-    assert_eq!(
-        (
-            &import["completed"],
-            &import["completions"],
-            &import["desired"]
-        ),
-        (&4.into(), &4.into(), &0.into())
-    );
+    assert_eq!(import["completed"], 4);
+    assert_eq!(import["completions"], 4);
+    assert_eq!(import["desired"], 0);
     let tasks = node.ctl_json(&["service", "ps", "import"]);
     assert_eq!(tasks.as_array().map(Vec::len), Some(4), "{tasks}");
 

@@ -229,6 +229,8 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             format!("{kind} rotate pw {}", data.display())
         };
         let current = || run_ok(&node, &format!("{kind} inspect -f {{{{.ID}}}} pw"));
+
+        // Three services and a job use the first version.
         run_ok(
             &node,
             &format!("{kind} create -l team=db pw {}", data.display()),
@@ -244,6 +246,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
                 &format!("service create --name {flags} --{kind} pw app"),
             );
         }
+
         // `X` stands for `Secret` or `Config`.
         let template = "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XID}}:{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
@@ -258,12 +261,15 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             )
         };
 
+        // There is nothing to roll back to yet.
         assert_stderr(
             &node,
             &format!("{kind} rotate --rollback pw"),
             1,
             "no previous version",
         );
+
+        // A rotation switches every service, but not the job.
         let v1 = &current();
         assert_stderr(&node, &rotate("2"), 0, "skipping job job");
         let v2 = &current();
@@ -276,6 +282,8 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         assert_stderr(&node, &hasty, 1, "stopped at service a");
         let v3 = &current();
         assert_in_use([v3, v2, v2, v1]);
+
+        // The interrupted rotation can be resumed, and then rolled back.
         run_ok(&node, "node activate self");
         run_ok(&node, &format!("{kind} rotate --resume pw"));
         assert_in_use([v3, v3, v3, v1]);

@@ -63,6 +63,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     };
     let fails =
         |command: &str| failure_stderr(&manager.ctl_output(&Vec::from_iter(command.split(' '))));
+
+    // A database gets its home on `old`, and a reader of its volume follows it.
     ctl(&manager, "cluster update --dispatcher-heartbeat 1s");
     let mut old = join("old");
     ctl(
@@ -79,6 +81,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "service create --name backup --update-monitor 0s --mount source=data,target=/d,readonly backup:1",
     );
 
+    // A node that is up cannot be replaced.
     let _new = join("new");
     wait_output(
         &manager,
@@ -86,6 +89,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "Ready",
     );
     assert_contains(&fails("node replace old new"), "is not down");
+
+    // At a terminal, a drain lists what cannot move and asks. A "no" changes nothing.
     ctl(
         &manager,
         "service create --name tied --update-monitor 0s --constraint node.hostname==old tied:1",
@@ -106,6 +111,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         "node ls --filter name=old --format {{.Availability}}",
         "Active",
     );
+
+    // Without a terminal the drain goes ahead, and the database waits for its data.
     ctl(&manager, "service rm tied");
     let drain = manager.ctl_output(&["node", "drain", "--wait", "old"]);
     assert!(drain.status.success(), "{}", output_text(&drain));
@@ -120,6 +127,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         is_waiting.then_some(()).ok_or(output)
     });
 
+    // Once `old` is down, `new` can replace it and becomes the home.
     old.stop();
     wait_output(
         &manager,
@@ -131,6 +139,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     ctl(&manager, "volume release data --node old");
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
     assert_contains(&fails("volume release other"), "volume other not found");
+
+    // The record outlives the removal of that node, which warns of the data.
     let new_id = ctl(&manager, "node ls --quiet --filter name=new");
     let removal = output_text(&manager.ctl_output(&["node", "rm", "--force", "new"]));
     for part in ["has the data of data", "node replace", "volume release"] {
@@ -138,6 +148,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     }
     wait_output(&manager, "volume ls", "data db 1 new (removed) current");
 
+    // A node that joins under the same hostname is offered as the replacement.
     let _again = join("new");
     wait_for("the task offers the new node", TIMEOUT, || {
         let output = ctl(&manager, errors);
@@ -149,6 +160,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     ctl(&manager, "node replace new new");
     manager.ctl(&["volume", "release", "data", "--node", new_id.trim()]);
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
+
+    // Start-first warns that two tasks will write to the volume.
     let update = manager.ctl_output(&[
         "service",
         "update",
@@ -159,6 +172,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     ]);
     assert_contains(&output_text(&update), "two tasks will share volume data");
 
+    // Releasing the last copy deletes the record.
     ctl(&manager, "node rm --force new");
     let release = manager.ctl_output(&["volume", "release", "data", "--node", "new"]);
     assert_contains(
@@ -183,6 +197,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
          --constraint-add node.hostname==b db",
     );
     wait_output(&manager, "volume ls", "b current data db 1 a left behind");
+
     let restore = format!("history restore service/db --dry-run --at {before_move}");
     assert_contains(
         &ctl(&manager, &restore),
@@ -194,6 +209,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         let is_named = output.contains("will use volume data on node b; to use the data on node a");
         is_named.then_some(()).ok_or(output)
     });
+
     ctl(&manager, "node rm --force b");
     let release = manager.ctl_output(&["volume", "release", "data", "--node", "b"]);
     assert_contains(

@@ -105,6 +105,7 @@ fn unknown_outcomes_do_not_slow_the_check() {
 #[test]
 fn rejects_non_linearizable_histories() {
     let absent = OpResult::Found(None);
+    // Each call has an operation, its result, and the times of its start and end.
     let non_linearizable: &[&[(Op, OpResult, u64, u64)]] = &[
         // A lost acknowledged write.
         &[(CREATE, OpResult::Done, 0, 1), (Op::Read, absent, 2, 3)],

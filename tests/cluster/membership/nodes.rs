@@ -121,6 +121,8 @@ fn down_node_is_flagged_and_pruned() {
     let mut dead_worker = join_worker(&manager, &flags);
     let id = id_of(&dead_worker);
     create_sleep_service(&manager, "3");
+
+    // Kill the worker with the tasks. Another one with the same hostname takes them over.
     dead_worker.kill();
     let live_worker = join_worker(&manager, &flags);
     let live_id = id_of(&live_worker);
@@ -137,6 +139,8 @@ fn down_node_is_flagged_and_pruned() {
             _ => Err(format!("{tasks:?}")),
         }
     });
+
+    // The old tasks keep their last reported state, but are marked and not counted.
     let stale_tasks: Vec<Value> = tasks(&manager)
         .into_iter()
         .filter(|task| task["stale_since"] != "")
@@ -149,14 +153,13 @@ fn down_node_is_flagged_and_pruned() {
     let text = manager.ctl(&["service", "ps", "web"]);
     assert_eq!(text.matches("(node down)").count(), 3, "{text}");
     let service = manager.ctl_json(&["service", "ls"]);
-    assert_eq!(
-        (&service[0]["running"], &service[0]["desired"]),
-        (&3.into(), &3.into())
-    );
+    assert_eq!(service[0]["running"], 3);
+    assert_eq!(service[0]["desired"], 3);
 
     // The CLI does not wait for tasks on a down node.
     manager.ctl(&["service", "scale", "web=4"]);
 
+    // The list points out the shared hostname, and an ID prefix still finds the down node.
     let listing = manager.ctl_output(&["node", "ls"]);
     let hint = String::from_utf8_lossy(&listing.stderr).into_owned();
     assert!(hint.contains("1 down nodes share"), "{hint}");
@@ -194,6 +197,8 @@ fn down_node_is_flagged_and_pruned() {
     // A node that went down recently is not pruned.
     let pruned = manager.ctl_json(&["node", "prune"]);
     assert_eq!(pruned.as_array().map(Vec::len), Some(0), "{pruned}");
+
+    // Without a minimum age it is, except in a dry run.
     for dry_run in [true, false] {
         let mut prune = vec!["node", "prune", "--down-for", "0s"];
         prune.extend(dry_run.then_some("--dry-run"));
@@ -299,7 +304,9 @@ mod slow {
                     }
                 }
             };
+
             for _ in 0..scaled(10) {
+                // Freeze the leader. The workers stay up under its successor.
                 let old_leader = leader_of(&managers);
                 managers[old_leader].freeze();
                 let frozen_at = Instant::now();
@@ -311,6 +318,7 @@ mod slow {
                 }
                 managers[old_leader].thaw();
                 wait_converged(&managers);
+
                 // Stop other leaders until the old one is re-elected.
                 for _ in 0..50 {
                     let leader = leader_of(&managers);
@@ -326,6 +334,8 @@ mod slow {
                     wait_converged(&managers);
                 }
                 assert_eq!(leader_of(&managers), old_leader);
+
+                // They stay up for more than a heartbeat timeout, and keep their tasks.
                 let reelected_at = Instant::now();
                 while reelected_at.elapsed() < Duration::from_secs(4) {
                     assert_up(&managers[old_leader]);

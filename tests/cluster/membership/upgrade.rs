@@ -210,6 +210,8 @@ mod slow {
         let _worker = start_joiner(&old, "worker", PROCESS_EXECUTOR);
         let mut nodes = [old, new];
         wait_converged(&nodes);
+
+        // Each version takes a turn at beginning the updates.
         for first in [0, 1] {
             make_leader(&mut nodes, first);
             // The first update stays in its monitor period, and the second fails.
@@ -230,6 +232,8 @@ mod slow {
                 let update = format!("service update -d --update-monitor 1h {flags} {name}");
                 wait_ctl(&nodes[first], &update, "");
             }
+
+            // Both updates keep their state as the leadership passes back and forth.
             for leader in [first, 1 - first, first] {
                 make_leader(&mut nodes, leader);
                 for (name, _, state) in &updates {
@@ -240,12 +244,16 @@ mod slow {
                     );
                 }
             }
+
             make_leader(&mut nodes, 1 - first);
             // The leader trusts the state of a task only once its worker has reconnected.
             let probe = format!(
                 "service create --name probe{first} --constraint node.role==worker host sleep 100000"
             );
             wait_ctl(&nodes[1 - first], &probe, "");
+
+            // The other version has created no further task. Its rollback of a third revision
+            // returns to the second if that has served, and otherwise to the first.
             for (name, ..) in &updates {
                 let ctl = |command: &str, expected: &str| {
                     wait_ctl(

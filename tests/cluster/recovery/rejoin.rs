@@ -159,6 +159,8 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolled_back_disk_is_reported() {
     let mut nodes = start_managers(3);
+
+    // Copy a follower's disk, and then let the follower acknowledge a further write.
     nodes[2].stop();
     let earlier = clone_node(&nodes[2]);
     nodes[2].start_and_wait_for_socket();
@@ -167,6 +169,8 @@ async fn rolled_back_disk_is_reported() {
     wait_acknowledged(&nodes);
     let term = status(&nodes[0])["term"].as_u64();
     let acknowledged = status(&nodes[2])["lastIndex"].as_u64();
+
+    // Start it from that older copy.
     nodes[2].kill();
     roll_back(&nodes[2], &earlier);
     nodes[2].spawn();
@@ -181,6 +185,8 @@ async fn rolled_back_disk_is_reported() {
             Err(log)
         }
     });
+
+    // It refuses requests, and every manager names the remedy.
     let wait_output = |node: &Swarmd, command: &[&str], expected: &str| {
         wait_for(expected, TIMEOUT, || {
             let text = crate::harness::output_text(&node.ctl_output(command));
@@ -211,6 +217,8 @@ async fn rolled_back_disk_is_reported() {
         wait_output(node, &["doctor"], &remedy);
         wait_output(node, &["cluster", "status"], &remedy);
     }
+
+    // The remedy brings the lost write back.
     assert!(nodes[2].is_running());
     nodes[2].kill();
     rejoin(&nodes[2], None);

@@ -152,6 +152,8 @@ async fn every_method_rejects_unauthorized_callers() {
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
     let worker = manager.dial(Some(&worker)).await;
+
+    // An anonymous caller is denied every protected method, and a worker those for managers.
     let protected_methods: Vec<_> = roles::all()
         .iter()
         .filter(|method| !method.insecure)
@@ -170,6 +172,7 @@ async fn every_method_rejects_unauthorized_callers() {
         "only {} methods",
         protected_methods.len()
     );
+
     // The manager's log output records the caller, method, address and reason.
     manager.node.wait_line("RPC denied");
     let line = manager.node.log_lines.last().expect("non-empty log");
@@ -177,6 +180,7 @@ async fn every_method_rejects_unauthorized_callers() {
         assert!(line.contains(part), "{part}: {line}");
     }
 
+    // A certificate for another cluster is denied, although our own root has signed it.
     let now = SystemTime::now();
     let foreign = manager
         .authority

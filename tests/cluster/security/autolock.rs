@@ -184,6 +184,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(node.ctl(&["cluster", "status"]).contains("swarmctl unlock"));
     assert!(failure_stderr(&node.ctl_output(&["node", "ls"])).contains(LOCKED));
 
+    // It fails its health check, and leaves the swarm only by force.
     let request = HealthCheckRequest {
         service: "ControlAPI".into(),
     };
@@ -222,6 +223,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let [_, file] = write_unlock_key(&node, &key);
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
     node.flags.extend(flags);
+
     // Also supply a new CA passphrase, which the next leader applies.
     let new_passphrase = "needle-of-another-root";
     secrets.add("the next passphrase", new_passphrase.as_bytes());
@@ -232,6 +234,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     node.start_and_wait_ready();
     let state = node.ctl_json(&["cluster", "rotate-kek"]);
     assert_eq!(state["protection"], "current", "{state}");
+
     // A new passphrase also replaces the data key, which could decrypt the CA key's earlier form.
     let locked_dek = wait_for("a third data key", TIMEOUT, || {
         let deks = data_keys(&node, Some(&key));
@@ -240,6 +243,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         dek.ok_or_else(|| "not rotated".to_owned())
     });
     secrets.add("the third data key", locked_dek.as_bytes());
+
     // The CA still issues certificates.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
@@ -259,6 +263,8 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
     node.start_and_wait_ready();
+
+    // None of these runs has logged a key or a passphrase.
     log.extend_from_slice(node.read_log());
     let is_tracing = log.iter().any(|line| line.contains(" TRACE "));
     assert!(is_tracing, "trace logging is off");
@@ -271,6 +277,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
 async fn locked_cluster_rotates_key_and_recovers() {
     let mut nodes = start_managers(2);
     let first_key = enable_autolock(&nodes);
+
     // A joining manager never stores its key in plaintext.
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let mut third = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
@@ -296,6 +303,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert_ne!(first_key, second_key);
     wait_locked_with(&nodes[..2], &second_key);
     assert!(is_locked_with(&nodes[2], &first_key));
+
     // It rejoins and adopts the current key.
     let flags = write_unlock_key(&nodes[2], &first_key);
     nodes[2].flags.extend(flags);
@@ -341,6 +349,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .args(write_unlock_key(&survivor, &first_key))
         .output();
     assert!(failure_stderr(&output.expect("swarmd runs")).contains("the unlock key is wrong"));
+
     let mut dry_run = survivor.command();
     dry_run
         .arg("--dry-run")
@@ -352,6 +361,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         String::from_utf8_lossy(&dry_run.stderr)
     );
     assert_eq!(key_file_text(&survivor), before);
+
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let unlocked = unlock(&survivor, &third_key.text());

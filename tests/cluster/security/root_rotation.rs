@@ -82,6 +82,7 @@ fn root_rotation_survives_failures() {
     managers[leader].ctl(&["ca", "abort"]);
     let ca_status = managers[other].ctl_json(&["ca", "show"]);
     assert!(ca_status["rotation"].is_null(), "{ca_status}");
+
     let supplied_root = RootCa::generate(SystemTime::now()).expect("generate a root CA");
     let (certificate, key) = supplied_root.signing_pem().expect("the root has a key");
     let write_file = |name: &str, content: &[u8]| {
@@ -99,6 +100,8 @@ fn root_rotation_survives_failures() {
     );
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
     wait_pending_nodes(&managers[other], 1);
+
+    // The rotation completes once the offline node returns.
     offline_worker.spawn();
     managers[leader].ctl(&["ca", "wait", "--timeout", "60s"]);
     let new_root = managers[leader].ctl(&["ca", "show", "--pem"]).into_bytes();

@@ -20,6 +20,7 @@ fn sh(node: &Swarmd, script: &str) -> String {
 
 #[test]
 fn bundle_needs_no_quorum_and_contains_no_secret() {
+    // Every confidential value of this test contains "needle", except for the generated keys.
     let first = Swarmd::start(&[
         "--executor=process",
         "--log-level=debug",
@@ -31,6 +32,7 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     let second = start_joiner(&first, "manager", &["--log-json", "--availability=drain"]);
     let mut nodes = [first, second];
     wait_converged(&nodes);
+
     // The errors of these tasks quote their command, in doctor's findings and in the log.
     let keys = sh(
         &nodes[0],
@@ -54,6 +56,8 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         let has_both = text.contains("needle-argument") && text.contains("needle-release");
         has_both.then_some(()).ok_or(text)
     });
+
+    // A bundle has the expected diagnostics, and none of those values.
     let check_bundle = |node: &mut Swarmd, expected: &[&str]| {
         let log = node.read_log().join("\n") + "\n";
         std::fs::write(node.dir.path().join("journal"), log).unwrap();
@@ -70,12 +74,16 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
             assert_contains(&bundle, text);
         }
     };
+
+    // Take one from a healthy follower.
     let [first, second] = &mut nodes;
     sh(
         first,
         &format!("cp journalctl swarmd.toml {}", second.dir.path().display()),
     );
     check_bundle(second, &["--join-token (omitted)", "heartbeatPeriod"]);
+
+    // Take one from a manager that has lost its quorum, and one where no manager runs.
     second.kill();
     wait_for("the leader steps down", TIMEOUT, || match status(first) {
         status if status["isLeader"] == true => Err(status.to_string()),

@@ -137,6 +137,8 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         return;
     }
     let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);
+
+    // Each command line must store the same spec through both CLIs.
     let (mut service, mut differences) = (String::new(), String::new());
     let lines = COMMANDS
         .lines()
@@ -172,7 +174,7 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         assert_eq!(stored_spec(), before, "updated by {other}");
     }
 
-    // `sed 1!d` keeps only the header line.
+    // Lists, filters and templates print the same words. `sed 1!d` keeps only the header line.
     for command in [
         "service ls | sed 1!d",
         "service ps s00 | sed 1!d",

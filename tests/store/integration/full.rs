@@ -122,6 +122,7 @@ fn key_rotation_resumes_after_full_disk() {
     let Some(disk) = SmallDisk::mount(temp.path(), "512m") else {
         return;
     };
+
     let path = temp.path().join("state");
     let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     let mut member = open_member(&path, &ring);
@@ -130,6 +131,7 @@ fn key_rotation_resumes_after_full_disk() {
         write(&mut member).expect("a write");
     }
     drop(member);
+
     let mut failures = 0;
     for phase in [
         Phase::Pending,
@@ -143,6 +145,8 @@ fn key_rotation_resumes_after_full_disk() {
         let Member { stores, store, .. } =
             open_member(&path, &keys.data_keys().expect("data keys"));
         let log = SharedLog(Arc::new(Mutex::new(stores.log)));
+
+        // Fill the disk as the phase begins. A rotation that fails stays due, and damages nothing.
         let mut has_filled_disk = false;
         let result = rotate(&keys, &store, &log, &mut |progress| {
             if progress.phase == phase && !has_filled_disk {
@@ -159,6 +163,7 @@ fn key_rotation_resumes_after_full_disk() {
             check_store(&store).expect("check the store").is_clean(),
             "{phase:?}"
         );
+
         disk.remove_filler();
         // Retry without reopening the stores, until the rotation completes.
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -173,6 +178,7 @@ fn key_rotation_resumes_after_full_disk() {
         drop((log, store, stores.db));
         assert_rotated(&path, &old_key);
     }
+
     // Not every phase has to fail, but most of the five must, or the test would prove little.
     assert!(
         failures >= 3,

@@ -292,6 +292,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         spec.task.get_or_insert_default().runtime = Some(task_spec::Runtime::Container(container));
         service
     };
+
+    // Each service uses a feature that Engines lack.
     let mut container = ContainerSpec::default();
     container.secrets.push(SecretReference::default());
     container.mounts.push(Mount {
@@ -301,6 +303,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     });
     let job = service_spec::Mode::GlobalJob(GlobalJob {});
     let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
+
+    // A job iteration on a service that is no job marks its spec as held.
     let mut held = service(
         "web",
         "swarmmanager.release-command",
@@ -311,6 +315,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         .get_or_insert_default()
         .job_iteration
         .get_or_insert_default();
+
     let mut stopped = service(
         "api",
         "swarmmanager.after",
@@ -318,6 +323,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         ContainerSpec::default(),
     );
     swarm_manager::api::stack::set_stopped(stopped.spec.get_or_insert_default(), true);
+
     let inventory = Inventory {
         services: vec![
             held,
@@ -337,6 +343,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         removed_nodes: Some(Vec::new()),
         ..Default::default()
     };
+
+    // Every feature gets a finding, and the most severe come first.
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [

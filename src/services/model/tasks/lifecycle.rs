@@ -282,6 +282,8 @@ mod tests {
             ids: IdSource::default(),
             now: NOW,
         };
+
+        // A new task has its service's spec, and the cluster's default log driver.
         let task = factory.new_task(&service, 3, "");
         let spec = service.spec.clone().unwrap_or_default();
         assert!(crate::api::ids::is_valid_id(&task.id));
@@ -304,6 +306,7 @@ mod tests {
         assert_eq!(task.log_driver, driver("from-cluster"));
         assert_eq!(task.job_iteration, None);
 
+        // The service's own log driver takes precedence.
         let task_spec = service
             .spec
             .get_or_insert_default()
@@ -311,6 +314,8 @@ mod tests {
             .get_or_insert_default();
         task_spec.log_driver = driver("own");
         assert_eq!(factory.new_task(&service, 1, "").log_driver, driver("own"));
+
+        // An empty service in no cluster still gives a task with an endpoint.
         let without_cluster = TaskFactory {
             cluster: None,
             ..factory

@@ -188,6 +188,7 @@ mod tests {
         let text = || "reason".to_owned();
         let store = |error: StoreError| ControlError::Store(error);
         for (error, code, message) in [
+            // Errors of the Control service.
             (
                 ControlError::Incomplete,
                 Code::InvalidArgument,
@@ -224,6 +225,7 @@ mod tests {
                 "reason",
             ),
             (ControlError::Internal(text()), Code::Internal, "reason"),
+            // Conflicts in the store.
             (
                 store(StoreError::SequenceConflict {
                     given: 3,
@@ -247,6 +249,7 @@ mod tests {
                 Code::Unknown,
                 "object already exists",
             ),
+            // Failures of raft and of the disk.
             (
                 ProposeError::LostLeadership.into(),
                 Code::Unknown,

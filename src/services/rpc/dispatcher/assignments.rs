@@ -1226,6 +1226,7 @@ mod tests {
             ReferenceStyle::References,
             ReferenceStyle::Both,
         ] {
+            // There is a task in each state, with a secret and a config of its own and shared ones.
             let mut set = AssignmentSet::default();
             let tasks: Vec<Task> = STATES
                 .iter()

@@ -205,6 +205,8 @@ async fn filters_select_objects() {
     let test = TestStore::new();
     let store = test.store();
     let version = store.applied();
+
+    // Create the objects first. Each watch then replays their events from `version`.
     let tasks = [("web", 1), ("web", 2), ("db", 2)].map(|(service, slot)| Task {
         id: format!("{service}{slot}"),
         annotations: annotations(service),
@@ -213,6 +215,7 @@ async fn filters_select_objects() {
         ..Default::default()
     });
     create(&store, tasks).await;
+
     // Watching a kind must not select another kind that starts with the same name.
     let kinds = ["mykind2", "mykind"];
     create(
@@ -234,6 +237,8 @@ async fn filters_select_objects() {
         }),
     )
     .await;
+
+    // Each watch delivers only the object that matches its kind and all its filters.
     let tag = SelectByCustom {
         index: "tag".into(),
         value: "d".into(),

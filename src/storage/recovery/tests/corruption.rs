@@ -254,6 +254,7 @@ mod counted {
 
     #[test]
     fn missing_truncated_or_foreign_file_never_loses_data_silently() {
+        // Prepare the directory of a crashed member, and another member's as a source of files.
         let template = TempDir::new().unwrap();
         let last = create_crash_image(template.path());
         let foreign = TempDir::new().unwrap();
@@ -261,6 +262,7 @@ mod counted {
         stores.db.flush().unwrap();
         stores.log.update_watermark().unwrap();
         drop(stores);
+
         // Corrupts a copy. Returns true if it opens with all its data, and false if it is refused.
         let opens_after = |case: &str, corruption: &dyn Fn(&Path)| {
             let copy = TempDir::new().unwrap();
@@ -291,11 +293,14 @@ mod counted {
                 }
             }
         };
+
         const SEED: u64 = 20_261_201;
         let mut random = StdRng::seed_from_u64(SEED);
         let (mut opened, mut refused) = (0, 0);
         let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
         let cuts = scaled(50);
+
+        // Delete each file, cut it at random lengths, and replace it with the other member's.
         for (path, content) in files_below(&template.path().join("raft")) {
             let file = path.strip_prefix(template.path()).unwrap();
             let name = file.display();
@@ -320,6 +325,8 @@ mod counted {
                 ));
             }
         }
+
+        // Both outcomes must occur, or the test would prove little.
         assert!(
             opened > 0 && refused > 0,
             "{opened} opened, {refused} refused"

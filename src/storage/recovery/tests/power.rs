@@ -115,6 +115,7 @@ mod counted {
         let mut synced_wal = (PathBuf::new(), 0);
         let (mut torn, mut replayed) = (0, 0);
         for round in 0..scaled(500) as u64 {
+            // Write some entries, and perhaps do one kind of maintenance.
             for _ in 0..random.random_range(1..50) {
                 last += 1;
                 append(&mut stores, last);
@@ -131,6 +132,7 @@ mod counted {
                 2 => stores.log.update_watermark().unwrap(),
                 _ => {}
             }
+
             // The copy is the disk at the power loss, when this entry is still unacknowledged.
             append(&mut stores, last + 1);
             let location = scan::locate(stores.log.dir(), last + 1).unwrap();
@@ -154,6 +156,7 @@ mod counted {
                 random.random_range(synced_bytes..=bytes),
             );
 
+            // The copy opens with every acknowledged entry, with or without the torn one.
             let mut recovered = open(copy.path(), &options())
                 .unwrap_or_else(|error| panic!("round {round}, {written} bytes: {error}"));
             let recovered_last = recovered.log.last_index();
@@ -165,6 +168,7 @@ mod counted {
             replayed += u32::from(recovered.applied.index < last);
             check_rows(&recovered);
             check_log(&recovered, recovered_last);
+
             // Normal operation resumes.
             for index in recovered.applied.index + 1..=recovered_last {
                 apply(&recovered, index);
@@ -172,6 +176,7 @@ mod counted {
             append(&mut recovered, recovered_last + 1);
             last += 1;
         }
+
         assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
     }
 }

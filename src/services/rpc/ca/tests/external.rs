@@ -71,6 +71,8 @@ async fn transient_failures_are_retried() {
         };
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
+
+    // Step the signing loop by hand.
     let service = fixture.service.clone();
     let guard = SigningGuard::start(service.clone()).unwrap();
     let mut signing = SigningLoop::new(service, guard.term.clone());
@@ -94,14 +96,13 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
     // One batch of 16 fails. The other four requests are deferred too, to spare the external CA.
-    assert_eq!(
-        (issued_node_numbers().len(), external.requests().len()),
-        (0, 16)
-    );
+    assert_eq!(issued_node_numbers().len(), 0);
+    assert_eq!(external.requests().len(), 16);
     assert!(signing.plan(Now::system()).is_none());
     let retry_at = signing.next_due().unwrap();
     assert_eq!(retry_at - start.instant, Duration::from_secs(10));
 
+    // The external CA has recovered by the time of the retry.
     external.set_behavior(Behavior::Signs);
     let later = Now {
         instant: retry_at,

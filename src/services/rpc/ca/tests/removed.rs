@@ -53,6 +53,8 @@ async fn removed_node_is_listed_and_restored() {
         );
         join::obtain_certificate(&managers, &root, &credential, security.clock()).await
     };
+
+    // Give the node a name and a label. As a member, it can renew its certificate.
     fixture
         .change_node(&id, |node| {
             let spec = node.spec.get_or_insert_default();

@@ -141,6 +141,8 @@ async fn renews_thirty_nodes_per_batch() {
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
     let before: Vec<_> = ids[..3].iter().map(|id| fixture.node(id)).collect();
+
+    // A rotation asks one batch of nodes to renew.
     let mut stepper = RotationStepper::new(&fixture);
     assert!(!stepper.step().await, "there is no rotation");
     let first = fixture.start_rotation().await;
@@ -241,6 +243,8 @@ async fn progress_explains_pending_nodes() {
         })
     };
     let old_issuer = || Some(NodeTlsInfo::default());
+
+    // Store one node for each reason, in the order of `expected` below.
     for (id, description, status, certificate) in [
         ("a", None, Status::Unknown, State::Issued),
         (
@@ -284,8 +288,12 @@ async fn progress_explains_pending_nodes() {
         };
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
+
+    // There is no progress to report without a rotation.
     let (cluster, nodes) = cluster_and_nodes(&fixture);
     assert_eq!(Progress::of(&cluster, &nodes), None);
+
+    // During a rotation, each node is listed with what holds it up.
     fixture.start_rotation().await;
     let (cluster, nodes) = cluster_and_nodes(&fixture);
     let pending = Progress::of(&cluster, &nodes).unwrap().pending;
@@ -396,6 +404,8 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let fixture = &server.fixture;
     let worker = JoinedNode::join(&server, &server.worker_token).await;
     let manager = JoinedNode::join(&server, &server.manager_token).await;
+
+    // The start of a rotation changes neither the served root nor the join tokens.
     let old = fixture.stored_root();
     let next = fixture.start_rotation().await;
     let during = fixture.stored_root();
@@ -407,6 +417,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let client = connect(&address, TransportSecurity::node(&worker.security));
     let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
 
+    // All nodes renew, which ends the rotation and replaces the root and the tokens.
     let ca_manager = JoinedNode::register_ca_manager(fixture).await;
     for node in [&worker, &manager] {
         node.renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])

@@ -604,6 +604,7 @@ async fn object_older_than_the_history_can_go_back_to_its_first_spec() {
 #[tokio::test]
 async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
     for is_purged in [true, false] {
+        // The history takes a secret's value only when the secret is removed.
         let f = Fixture::new();
         f.deploy_shop().await;
         assert!(!f.history_holds(VALUE) && !f.history_holds(b"needle-auth"));
@@ -611,6 +612,7 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
         f.sweep_after(DAY - 60, &[]).await;
         assert!(f.history_holds(VALUE));
 
+        // An offline reader can ask for the value. A diff or a dry run through the API omits it.
         let request = GetHistoryDiffRequest {
             object: "key".into(),
             ..Default::default()
@@ -628,6 +630,8 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
             .encode_to_vec(),
             VALUE
         ));
+
+        // Nor can a client read the history's rows as resources.
         for row in f.all::<Resource>() {
             let resource_id = row.id.clone();
             let request = Request::new(GetResourceRequest { resource_id });
@@ -645,6 +649,7 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
                 .is_empty()
         );
 
+        // A purge erases the value at once. Otherwise it goes after a day.
         if is_purged {
             let object = "key".to_owned();
             let entries = f.store.proposer().history().len();

@@ -241,8 +241,11 @@ fn fuzz_grpc_control() {
         env.put([node("w1", Worker, Ready)]).await;
         env.create(replicated_spec("db")).await
     });
+
     // Requests are validated in full, but leave the state as it is.
     env.store.proposer().refuse(Some(ProposeError::Dropped));
+
+    // The seeds are one request for each RPC, in the order of the match below.
     let secret = SecretSpec {
         annotations: named("s"),
         data: b"data".into(),
@@ -288,6 +291,8 @@ fn fuzz_grpc_control() {
     let seeds = (0u8..)
         .zip(requests)
         .map(|(rpc, request)| [vec![rpc], request].concat());
+
+    // Any answer will do, as long as the service does not panic.
     crate::testutil::fuzz::run("grpc_control", seeds.collect(), move |input| {
         let Some((rpc, bytes)) = input.split_first() else {
             return;

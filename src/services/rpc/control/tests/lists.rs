@@ -211,6 +211,8 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         })),
         ..Default::default()
     };
+
+    // `web` has a replica, a global task and an outdated task. `u1` has lost its service.
     let mut outdated = web_task("t3", "n2", 2);
     outdated.spec = Some(Shared::new(generic("Custom")));
     outdated.desired_state = TaskState::Shutdown as i32;
@@ -227,6 +229,7 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     let id = service.id.as_str();
 
     assert_eq!(list_task_ids(&env, |_| {}).await, "t1 t2 t3 u1");
+
     // A task without a name of its own is named `service.slot.id`, or `service.node.id` in slot 0.
     assert_eq!(
         list_task_ids(&env, |f| f.names = strings(&["own"])).await,
@@ -244,6 +247,8 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         list_task_ids(&env, |f| f.name_prefixes = strings(&["Web."])).await,
         "t1 t3 t2"
     );
+
+    // A task matches a filter if it matches any of its values. Labels are those of its service.
     assert_eq!(
         list_task_ids(&env, |f| f.id_prefixes = strings(&["t", "u"])).await,
         "t1 t2 t3 u1"
@@ -264,6 +269,8 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         list_task_ids(&env, |f| f.node_ids = strings(&["n1"])).await,
         "t1 u1"
     );
+
+    // Unlike names, runtimes ignore case.
     assert_eq!(
         list_task_ids(&env, |f| f.runtimes = strings(&["container"])).await,
         "t1 t2"
@@ -277,12 +284,16 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         list_task_ids(&env, |f| f.desired_states = vec![shutdown]).await,
         "t3"
     );
+
+    // A task must match all filters.
     let on_n2 = |f: &mut list_tasks_request::Filters| {
         f.service_ids = strings(&[id]);
         f.node_ids = strings(&["n2"]);
         f.desired_states = vec![TaskState::Running as i32];
     };
     assert_eq!(list_task_ids(&env, on_n2).await, "t2");
+
+    // Neither the outdated task nor the one without a service is up to date.
     assert_eq!(list_task_ids(&env, |f| f.up_to_date = true).await, "t1 t2");
 }
 

@@ -55,6 +55,8 @@ async fn down_workers_expire_if_retention_is_set() {
     let env = Fixture::new();
     let mut cluster = default_cluster();
     env.put([cluster.clone()]).await;
+
+    // Of four nodes, only `gone` is a down worker without a runnable task.
     let in_state = |id: &str, state: node_status::State| Node {
         status: Some(NodeStatus {
             state: state as i32,
@@ -80,6 +82,8 @@ async fn down_workers_expire_if_retention_is_set() {
         task("runnable", "with-task", TaskState::Running),
     ])
     .await;
+
+    // By default, no node expires.
     let mut after_retention = time::now();
     after_retention.seconds += 61 * 60;
     sweep(&env.store, &*env.group, after_retention)
@@ -87,6 +91,7 @@ async fn down_workers_expire_if_retention_is_set() {
         .unwrap();
     assert_eq!(env.all::<Node>().len(), 4, "retention is not set");
 
+    // With a retention of an hour, all nodes are still there after 59 minutes.
     let spec = cluster.spec.get_or_insert_default();
     spec.annotations = labelled("default", &[(DOWN_NODE_RETENTION_LABEL, "1h")]);
     let stored = env.get::<Cluster>("cluster").unwrap();
@@ -99,6 +104,8 @@ async fn down_workers_expire_if_retention_is_set() {
         .await
         .unwrap();
     assert_eq!(env.all::<Node>().len(), 4, "not an hour yet");
+
+    // After 61 minutes, `gone` is removed and its certificate is revoked.
     sweep(&env.store, &*env.group, after_retention)
         .await
         .unwrap();

@@ -354,6 +354,8 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
         ..Default::default()
     });
     env.put([with_certificate, node("n2", Worker, Down)]).await;
+
+    // The cluster has earlier revocations, and the node has both live and ended tasks.
     env.put([Cluster {
         blacklisted_certificates: [
             revocation("future", Some(DAY)),
@@ -374,6 +376,8 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
         task("elsewhere", "s1", "n2", TaskState::Running),
     ])
     .await;
+
+    // The removal is one log entry.
     let entries_before = env.store.proposer().history().len();
     assert_eq!(remove(&env, "n1", false).await, "OK");
     assert_eq!(
@@ -406,6 +410,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     let expected = [TaskState::Complete, TaskState::Failed, TaskState::Running];
     assert_eq!(untouched, expected.map(|state| state as i32));
 
+    // The node's certificate is revoked until it expires.
     let cluster = env.get::<Cluster>("cluster").unwrap();
     let listed: Vec<&str> = cluster
         .blacklisted_certificates

@@ -51,6 +51,8 @@ async fn get_rejects_empty_and_unknown_ids() {
 async fn existing_objects_are_found() {
     let env = Fixture::new();
     let id = || "known".to_owned();
+
+    // Store an object of every kind under the same ID.
     env.put([Node {
         id: id(),
         ..Default::default()
@@ -109,6 +111,8 @@ async fn existing_objects_are_found() {
         ..Default::default()
     }])
     .await;
+
+    // Every `Get` method finds its own.
     for (method, outcome) in call_every_get(&env, "known").await {
         assert_eq!(outcome, "OK", "{method}");
     }

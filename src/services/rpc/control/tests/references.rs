@@ -67,6 +67,7 @@ async fn secret_references_are_validated() {
     let env = setup().await;
     let conflict = "InvalidArgument: secret references 'secret-s";
     let cases: &[Case] = &[
+        // The ID and the name must belong to the same stored secret.
         (
             |s| set_refs(s, &[secret_file("s1", "secret-s1", "f")]),
             "OK",
@@ -88,6 +89,7 @@ async fn secret_references_are_validated() {
             |s| set_refs(s, &[secret_file("s1", "secret-s2", "f")]),
             "InvalidArgument: secret not found: secret-s2",
         ),
+        // A reference needs an ID, a name and a file.
         (
             |s| set_refs(s, &[secret_file("", "secret-s1", "f")]),
             "InvalidArgument: malformed secret reference",
@@ -112,6 +114,7 @@ async fn secret_references_are_validated() {
             |s| set_refs(s, &[secret_file("s1", "secret-s1", "")]),
             "InvalidArgument: malformed secret reference, invalid target file name",
         ),
+        // Two references cannot share a file, but one secret can have two files.
         (
             |s| {
                 set_refs(
@@ -148,6 +151,7 @@ async fn secret_references_are_validated() {
             },
             "OK",
         ),
+        // A file may lie outside the directory of the secrets.
         (
             |s| set_refs(s, &[secret_file("s1", "secret-s1", "../x")]),
             "OK",
@@ -163,6 +167,7 @@ async fn config_references_are_validated() {
     }
     let env = setup().await;
     let cases: &[Case] = &[
+        // The ID and the name must belong to the same stored config.
         (
             |s| set_refs(s, &[config_file("c1", "config-c1", "f")]),
             "OK",
@@ -175,6 +180,7 @@ async fn config_references_are_validated() {
             |s| set_refs(s, &[config_file("c1", "config-c2", "f")]),
             "InvalidArgument: config not found: config-c2",
         ),
+        // A reference needs a target.
         (
             |s| set_refs(s, &[config_file("c1", "config-c1", "")]),
             "InvalidArgument: malformed config reference",
@@ -191,6 +197,7 @@ async fn config_references_are_validated() {
             },
             "InvalidArgument: malformed config reference, no target provided",
         ),
+        // Two references cannot share a file. Configs for the runtime have none.
         (
             |s| {
                 set_refs(

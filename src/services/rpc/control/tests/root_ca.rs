@@ -128,6 +128,8 @@ async fn invalid_roots_are_rejected() {
     let original = env.root();
     let cert_with_current_key = certificate_for(&original.ca_key, "500");
     let unreachable = [external("https://localhost:1/", &first_cert)];
+
+    // Each request is refused with its reason, and leaves the root as it was.
     for (certificate, key, external_cas, expected_text) in [
         (
             &[][..],
@@ -180,10 +182,12 @@ async fn invalid_roots_are_rejected() {
         );
         assert_eq!(env.root(), original);
     }
+
     // One external CA more than the limit.
     let too_many = vec![external("https://ca/", b""); 17];
     let outcome = env.request_root(&[], &[], &too_many).await;
     assert!(outcome.contains("(maximum 16)"), "{outcome}");
+
     // An identical key is detected in a different encoding.
     let pkcs8 = PrivateKey::from_pem(&original.ca_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
@@ -207,6 +211,8 @@ fn assert_cross_signed(root: &RootCa) {
 async fn rotation_can_be_started_retargeted_and_cancelled() {
     let env = setup().await;
     let original = env.root();
+
+    // A rotation begins with a cross-signed root, whose key the response omits.
     let returned = env.force_rotation(6).await.unwrap();
     let started = env.root();
     assert_cross_signed(&started);
@@ -238,6 +244,7 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
         (&rotation.ca_cert, &rotation.ca_key),
         (&normalize_bundle(&next), &next_key)
     );
+
     // The same target with a re-encoded key changes only the key.
     let pkcs8 = PrivateKey::from_pem(&next_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
@@ -248,6 +255,7 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
         reencoded.cross_signed_ca_cert,
         rotation.cross_signed_ca_cert
     );
+
     // The key is not also stored in the spec.
     let spec = env.get::<Cluster>("c1").unwrap().spec.clone().unwrap();
     assert!(spec.ca_config.unwrap().signing_ca_key.is_empty());

@@ -173,7 +173,9 @@ async fn only_labels_of_a_secret_can_be_changed() {
         }),
         ..Default::default()
     };
+
     for (secret_id, secret_version, spec, expected) in [
+        // Requests that are incomplete, or for no secret.
         (
             "",
             current(),
@@ -198,6 +200,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
             Some(spec("s1", &[])),
             "NotFound: secret nope not found",
         ),
+        // Changes of the name or the data.
         (id.as_str(), current(), Some(spec("s2", &[])), name_error),
         (id.as_str(), current(), Some(spec("S1", &[])), name_error),
         (
@@ -206,6 +209,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
             Some(spec("s1", &[7, 7])),
             data_error,
         ),
+        // A stale version.
         (
             id.as_str(),
             wrong_version,
@@ -221,6 +225,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
         let result = Control::update_secret(&env.control, Request::new(request)).await;
         assert_eq!(status_text(&result), expected);
     }
+
     // The request may omit the data or repeat the stored bytes.
     for data in [&[][..], &[7, 7, 7]] {
         let request = UpdateSecretRequest {

@@ -152,7 +152,7 @@ async fn name_must_be_a_dns_label() {
 }
 
 #[tokio::test]
-async fn resources_constraints_and_policies_are_validated() {
+async fn resources_are_validated() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (|_| {}, "OK"),
@@ -196,6 +196,14 @@ async fn resources_constraints_and_policies_are_validated() {
             |s| reservations(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: ",
         ),
+    ];
+    assert_create_outcomes(&env, cases).await;
+}
+
+#[tokio::test]
+async fn restart_policy_and_constraints_are_validated() {
+    let env = Fixture::new();
+    let cases: &[Case] = &[
         (
             |s| restart(s).delay = seconds(-1),
             "InvalidArgument: TaskSpec: restart-delay cannot be negative",
@@ -222,6 +230,14 @@ async fn resources_constraints_and_policies_are_validated() {
             "InvalidArgument: key '1node' is invalid",
         ),
         (|s| constrain(s, "node.role == manager"), "OK"),
+    ];
+    assert_create_outcomes(&env, cases).await;
+}
+
+#[tokio::test]
+async fn update_and_rollback_configs_are_validated() {
+    let env = Fixture::new();
+    let cases: &[Case] = &[
         (
             |s| update(s).delay = seconds(-1),
             "InvalidArgument: TaskSpec: update-delay cannot be negative",
@@ -336,6 +352,18 @@ async fn container_spec_is_validated() {
             "InvalidArgument: ContainerSpec: duplicate mount point: /web",
         ),
         (
+            |s| task_mut(s).runtime = Some(task_spec::Runtime::Attachment(Default::default())),
+            "Unimplemented: RuntimeSpec: ",
+        ),
+    ];
+    assert_create_outcomes(&env, cases).await;
+}
+
+#[tokio::test]
+async fn health_check_is_validated() {
+    let env = Fixture::new();
+    let cases: &[Case] = &[
+        (
             |s| health(s).interval = seconds(-1),
             "InvalidArgument: ContainerSpec: Interval in HealthConfig",
         ),
@@ -370,10 +398,6 @@ async fn container_spec_is_validated() {
             "OK",
         ),
         (|s| health(s).interval = seconds(0), "OK"),
-        (
-            |s| task_mut(s).runtime = Some(task_spec::Runtime::Attachment(Default::default())),
-            "Unimplemented: RuntimeSpec: ",
-        ),
     ];
     assert_create_outcomes(&env, cases).await;
 }
@@ -483,13 +507,16 @@ async fn published_ports_are_validated() {
             ..port
         }
     }
+
     let duplicate = "InvalidArgument: EndpointSpec: duplicate published ports provided";
     let cases: &[Case] = &[
+        // An ingress port needs a virtual IP.
         (
             |s| set_endpoint(s, Dnsrr, &[port(80, Ingress)]),
             "InvalidArgument: EndpointSpec: port published with ingress mode can't be used with dnsrr",
         ),
         (|s| set_endpoint(s, Dnsrr, &[port(80, Host)]), "OK"),
+        // A port is published once for each protocol, whatever its mode.
         (
             |s| set_endpoint(s, Vip, &[port(80, Ingress), udp(port(80, Ingress))]),
             "OK",
@@ -507,6 +534,7 @@ async fn published_ports_are_validated() {
             |s| set_endpoint(s, Vip, &[port(0, Ingress), port(0, Ingress)]),
             "OK",
         ),
+        // Numbers and enums out of range.
         (
             |s| set_endpoint(s, Vip, &[port(65_536, Host)]),
             "InvalidArgument: EndpointSpec: published port 655",

@@ -86,7 +86,9 @@ async fn invalid_updates_are_rejected() {
         ..request
     };
     let unchanged = || request_with(|_| {});
+
     for (request, expected) in [
+        // Requests that are incomplete, malformed or stale.
         (
             UpdateServiceRequest {
                 service_id: String::new(),
@@ -130,6 +132,7 @@ async fn invalid_updates_are_rejected() {
             with_wrong_version(request_with(|_| {})),
             "Unknown: update out of sequence",
         ),
+        // The name and the mode never change. A rename is reported before a stale version.
         (
             request_with(rename),
             "Unimplemented: renaming services is not supported",
@@ -145,6 +148,8 @@ async fn invalid_updates_are_rejected() {
     ] {
         assert_eq!(update(&env, request).await, expected);
     }
+
+    // None of them has changed the service.
     let service = env.get::<Service>(&id).unwrap();
     assert_eq!(service.spec, Some(replicated_spec("web")));
     assert_eq!(service.previous_spec, None);

@@ -59,6 +59,8 @@ async fn counts_depend_on_service_mode() {
         service("global-job", Mode::GlobalJob(GlobalJob {}), Some(0)),
     ])
     .await;
+
+    // Each group of tasks has a count, a desired state, an observed state and a job iteration.
     put_tasks(
         &env,
         "converged",
@@ -89,6 +91,7 @@ async fn counts_depend_on_service_mode() {
     )
     .await;
     put_tasks(&env, "scaling-down", &[(4, Running, Running, None)]).await;
+
     put_tasks(
         &env,
         "job",
@@ -142,6 +145,7 @@ async fn counts_depend_on_service_mode() {
         ("unknown", 0, 0, 0),
         ("converged", 3, 3, 0),
     ];
+
     let request = ListServiceStatusesRequest {
         services: expected.iter().map(|(id, ..)| (*id).to_owned()).collect(),
     };
@@ -159,6 +163,8 @@ async fn counts_depend_on_service_mode() {
         })
         .collect();
     assert_eq!(counts, expected);
+
+    // A request for no service returns nothing, rather than everything.
     let empty = Request::new(ListServiceStatusesRequest::default());
     let empty = ok(Control::list_service_statuses(&env.control, empty).await);
     assert!(empty.statuses.is_empty());

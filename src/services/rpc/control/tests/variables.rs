@@ -168,7 +168,10 @@ async fn bad_variable_is_refused_by_its_name() {
         external,
     ])
     .await;
+
+    // Each refusal names the variable and the cause, and never quotes the secret.
     for (secret, value, expected) in [
+        // Secrets that cannot be the value of a variable.
         ("good", r#"{{secret "good"}}"#, "mounts no secret"),
         ("nul", r#"{{secret "db"}}"#, "NUL"),
         ("good", r#"{{secret "db"}}{{"\x00"}}"#, "NUL"),
@@ -176,6 +179,7 @@ async fn bad_variable_is_refused_by_its_name() {
         ("large", r#"{{secret "db"}}{{secret "db"}}"#, "131071 bytes"),
         ("templated", r#"{{secret "db"}}"#, "is a template"),
         ("external", r#"{{secret "db"}}"#, "has a driver"),
+        // Templates that do more than a plain lookup, or that read too much.
         ("good", r#"{{secret "db" | urlquery}}"#, "plain"),
         ("good", r#"{{secret "db" | trim | trim}}"#, "plain"),
         ("good", r#"{{secret "db" | trim "x"}}"#, "plain"),
@@ -205,6 +209,7 @@ async fn bad_variable_is_refused_by_its_name() {
         assert!(!status.contains("hunter2"), "{status}");
     }
 
+    // A variable needs a name. The size limits count all variables and all replicas.
     let nameless = with_variable("web", "good", r#"={{secret "db"}}"#);
     let mut many = with_variable("web", "large", PASSWORD);
     container_mut(&mut many).env = strings(&[PASSWORD; 8]);
@@ -290,7 +295,8 @@ async fn lookups_and_older_managers_exclude_each_other() {
     let env = Fixture::new();
     env.put([stack_secret("good", b"hunter2")]).await;
     let may_join = |level: u32| admission::Nodes::obstacle(&env.control, level).is_none();
-    assert_eq!([0, 4, 5].map(may_join), [true, true, true]);
+    let admitted_levels = || Vec::from_iter([0, 4, 5].into_iter().filter(|it| may_join(*it)));
+    assert_eq!(admitted_levels(), [0, 4, 5]);
     for (feature_level, expected) in [(0, "is a Docker Engine"), (4, "older version"), (5, "OK")] {
         let mut peer = member(2, "n2", true);
         peer.engine = feature_level == 0;
@@ -302,7 +308,7 @@ async fn lookups_and_older_managers_exclude_each_other() {
         let status = env.try_create(with_variable("web", "good", PASSWORD)).await;
         assert!(status.contains(expected), "{status}");
     }
-    assert_eq!([0, 4, 5].map(may_join), [false, false, true]);
+    assert_eq!(admitted_levels(), [5]);
 }
 
 #[tokio::test]

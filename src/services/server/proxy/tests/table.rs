@@ -156,11 +156,13 @@ async fn every_method_admits_only_its_allowed_callers() {
     let manager = Named("manager", MANAGER, CLUSTER_ID);
     let removed = [WORKER, MANAGER].map(|unit| Named("removed", unit, CLUSTER_ID));
     let foreign = [WORKER, MANAGER].map(|unit| Named("peer", unit, "another"));
+
     // The codes for a caller that reaches only the `Access::Anyone` methods.
     let open_only = [Ok, Denied, Denied];
     // Columns: case name, the TLS peer, the caller for which it claims to forward, and the expected
     // codes for `Anyone`, `Nodes` and `Managers` methods. "Foreign" means from another cluster.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
+        // Direct calls.
         ("anonymous", NoCert, None, open_only),
         ("incomplete subject", IncompleteSubject, None, open_only),
         ("worker", worker, None, [Ok, Ok, Denied]),
@@ -175,6 +177,7 @@ async fn every_method_admits_only_its_allowed_callers() {
         ("foreign manager", foreign[1], None, open_only),
         ("removed worker", removed[0], None, open_only),
         ("removed manager", removed[1], None, open_only),
+        // A call that a manager forwards has the rights of its origin.
         (
             "forwarded for a worker",
             manager,
@@ -200,6 +203,7 @@ async fn every_method_admits_only_its_allowed_callers() {
             Some(removed[1]),
             open_only,
         ),
+        // No other peer may forward.
         (
             "worker forwarding for a manager",
             worker,
@@ -237,6 +241,7 @@ async fn every_method_admits_only_its_allowed_callers() {
             open_only,
         ),
     ];
+
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
     let factory = RequestFactory { cluster };
@@ -257,6 +262,7 @@ async fn every_method_admits_only_its_allowed_callers() {
             let code = status_code(leader.clone(), request).await;
             assert_eq!(code, expected, "{name}: {}", method.path);
         }
+
         // A forwarded request is never forwarded again.
         for origin in [worker, manager] {
             let request = factory.request(method.path, manager, Some(origin));

@@ -153,6 +153,7 @@ fn example(docker: &[&str], ours: &str) -> Verdict {
 
 #[test]
 fn each_kind_of_harm_fails_a_story() {
+    // Compares our run with Docker's runs. Each is a list of events that begin with their second.
     let check = |docker: &[&str], ours: &str, expected: &[&str]| {
         assert_eq!(
             Vec::from_iter(example(docker, ours).failures()),
@@ -163,6 +164,8 @@ fn each_kind_of_harm_fails_a_story() {
     let restart = |at: u32, host: &str| {
         format!("10 exit web.1#1; {at} start web.1#2 {host} v1+mount:d; {at} up web.1#2")
     };
+
+    // An outage may exceed Docker's worst by 3 seconds or by a fifth, whichever is more.
     check(&[""], &restart(13, "n1"), &[]);
     check(&[""], &restart(14, "n1"), &["web:below-scale"]);
     check(&["", &restart(40, "n1")], &restart(46, "n1"), &[]);
@@ -171,6 +174,8 @@ fn each_kind_of_harm_fails_a_story() {
         &restart(47, "n1"),
         &["web:below-scale"],
     );
+
+    // Each other harm fails under its own name.
     check(&[""], "9 service web 1 updating", &["web:update-hangs"]);
     check(&[""], "9 start web.1#2 n1 v1+mount:d", &["web:two-writers"]);
     check(&[""], "9 > remove web", &["web:surplus"]);
@@ -200,6 +205,8 @@ fn each_kind_of_harm_fails_a_story() {
         "9 asked web v2; 10 exec web",
         &["web:stale-exec"],
     );
+
+    // A service is also down while one that it needs is.
     let site = "1 service a 1 -; 1 start a.1#9 n2 v1+needs:web; 1 up a.1#9";
     check(
         &[site],
@@ -220,6 +227,7 @@ fn each_kind_of_harm_fails_a_story() {
         "9 > drain n1; 9 exit web.1#1; 20 > activate n1",
         &["web:below-scale", "web:old-release"],
     );
+
     // It ends soon after the host has returned.
     let returns_at = |at: u32| {
         format!(
@@ -230,6 +238,7 @@ fn each_kind_of_harm_fails_a_story() {
     let docker = format!("9 > drain n1; {moved}; 20 > activate n1");
     check(&[&docker], &returns_at(25), &[]);
     check(&[&docker], &returns_at(35), &["web:below-scale"]);
+
     // The drain has missed the service in Docker's run. That excuses one stop, and no more.
     check(&["5 > drain n2"], &format!("5 > drain n1; {moved}"), &[]);
     check(&["9 > drain n2"], "9 > drain n1", &["web:slow-drain"]);
