@@ -9,6 +9,11 @@ use std::path::Path;
 
 #[tokio::test]
 async fn demo_runs_to_its_end() {
+    // The demo's commands write their progress to its stderr, which only a parent can capture.
+    if crate::child::passed_in_own_process() {
+        return;
+    }
+
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd")).parent().unwrap();
     let mut demo = program::Demo::new(programs, cleanup::directory());
     let ports = std::array::from_fn(|_| free_port());

@@ -8,6 +8,8 @@
 #[path = "../harness/mod.rs"]
 mod harness;
 
+#[path = "../../src/testutil/child.rs"]
+mod child;
 mod crash;
 mod demo;
 mod encryption;
