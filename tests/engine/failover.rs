@@ -45,6 +45,7 @@ impl NodeMonitor {
         let stop = Arc::new(AtomicBool::new(false));
         let transitions = Arc::new(Mutex::new(Vec::<(String, String)>::new()));
         let (should_stop, history, ids) = (stop.clone(), transitions.clone(), ids.to_vec());
+
         let thread = std::thread::spawn(move || {
             while !should_stop.load(Ordering::Relaxed) {
                 for socket in &sockets {
@@ -52,6 +53,7 @@ impl NodeMonitor {
                     let Ok(states) = node_states(socket) else {
                         continue;
                     };
+
                     let mut history = history.lock().expect("not poisoned");
                     for id in &ids {
                         let state = states.iter().find(|(node_id, _)| node_id == id);
@@ -65,6 +67,7 @@ impl NodeMonitor {
                 std::thread::sleep(interval.max(POLL_INTERVAL));
             }
         });
+
         NodeMonitor {
             stop,
             transitions,
@@ -165,6 +168,7 @@ mod slow {
         if !engine_available() {
             return;
         }
+
         let mut managers = start_managers(3);
         let engine = Engine::start();
         // Use one follower's token to join through the other.
@@ -172,6 +176,7 @@ mod slow {
         let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
         let token = managers[token_source].token("worker");
         let id = join(&engine, &token, &managers[join_target]);
+
         let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
         let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
         managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
@@ -198,6 +203,8 @@ mod slow {
             wait_converged(&managers);
             assert_eq!(container_states(&engine), before, "round {round}");
         }
+
+        // The Engine has found each new leader in time.
         println!(
             "READY again after {recovery_times:?}; states seen: {:?}",
             monitor.states()
@@ -205,6 +212,7 @@ mod slow {
         for time in &recovery_times {
             assert_within(*time, READY_AGAIN_WITHIN);
         }
+
         // The Engine receives assignments from the new leader.
         let old_containers = engine.running_containers();
         scale(&managers[0], 4);
@@ -213,6 +221,8 @@ mod slow {
             old_containers.iter().all(|id| current.contains(id)),
             "{old_containers:?} {current:?}"
         );
+
+        // It was never marked down.
         let states = monitor.states();
         let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
         assert!(states.iter().all(is_up), "{states:?}");

@@ -25,6 +25,7 @@ impl Client {
         manager.flags.push(listen);
         manager.start_and_wait_ready();
         wait_output(&manager, "docker node ls --format {{.Status}}", "Ready");
+
         let write = |name, text| std::fs::write(manager.dir.path().join(name), text).unwrap();
         write("env", "# comment\n\nFROM_FILE=a b\nUNSET\n");
         // The credentials are `user:pass` in base64.
@@ -32,6 +33,7 @@ impl Client {
             "config.json",
             r#"{"auths": {"registry.example": {"auth": "dXNlcjpwYXNz"}}}"#,
         );
+
         let mut client = Client {
             manager,
             program,
@@ -135,6 +137,8 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         return;
     }
     let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);
+
+    // Each command line must store the same spec through both CLIs.
     let (mut service, mut differences) = (String::new(), String::new());
     let lines = COMMANDS
         .lines()
@@ -170,7 +174,7 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         assert_eq!(stored_spec(), before, "updated by {other}");
     }
 
-    // `sed 1!d` keeps only the header line.
+    // Lists, filters and templates print the same words. `sed 1!d` keeps only the header line.
     for command in [
         "service ls | sed 1!d",
         "service ps s00 | sed 1!d",

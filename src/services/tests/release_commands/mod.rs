@@ -59,6 +59,7 @@ impl Script {
         let options = ControlOptions::default();
         let control =
             ControlService::new(world.store.store(), security, FakeGroup::new(1), options);
+
         for (name, ingress) in [("ingress", true), ("front", false), ("back", false)] {
             let mut network = Network {
                 id: name.to_owned(),
@@ -71,6 +72,7 @@ impl Script {
             spec.annotations.get_or_insert_default().name = name.to_owned();
             world.put(network);
         }
+
         let mut script = Script {
             world,
             control,
@@ -142,6 +144,7 @@ impl Script {
                 None => objects::set_service_key(&mut service, argument)?,
             }
         }
+
         let spec = service.spec;
         let Some(meta) = service.meta else {
             let request = Request::new(CreateServiceRequest { spec });
@@ -166,6 +169,7 @@ impl Script {
             .store
             .view(|view| view.find::<Service>(By::All))?;
         services.sort_by_key(|service| service.spec().annotations().name.clone());
+
         for service in services {
             text += &service.spec().annotations().name;
             if let Some(status) = service
@@ -175,6 +179,7 @@ impl Script {
             {
                 write!(text, " {:?}: {}", status.state(), status.message)?;
             }
+
             for task in self
                 .tasks_of(&service)?
                 .iter()
@@ -240,8 +245,25 @@ fn describe_job(spec: &ServiceSpec) -> String {
     )
 }
 
+/// Rejects the arguments that one of this runner's own commands would ignore.
+fn check_arguments(command: &Command) -> ScriptResult<()> {
+    let word_counts = match command.name.as_str() {
+        "state" | "doctor" => 0..=0,
+        "list" | "new-leader" => 0..=1,
+        "up-to-date" | "job" | "advance" | "rollback" | "remove" | "drain" => 1..=1,
+        "exit" => 2..=2,
+        _ => return Ok(()),
+    };
+    let mut args = command.consume_args();
+    if !word_counts.contains(&args.rest_pos().len()) {
+        return Err("wrong number of arguments".into());
+    }
+    args.reject_rest()
+}
+
 impl Runner for Script {
     fn run(&mut self, command: &Command) -> ScriptResult<String> {
+        check_arguments(command)?;
         let word = |position: usize| {
             command
                 .args
@@ -249,6 +271,7 @@ impl Runner for Script {
                 .map_or("", |it| it.value.as_str())
         };
         let name = word(0);
+
         match command.name.as_str() {
             "state" => return self.state(),
             "list" => return self.list(name),
@@ -265,6 +288,7 @@ impl Runner for Script {
                 self.advance(objects::parse_duration(name)?);
                 return Ok(String::new());
             }
+
             "deploy" => self.deploy(name, command, Rollback::None)?,
             "rollback" => self.deploy(name, command, Rollback::Previous)?,
             "remove" => {
@@ -297,11 +321,16 @@ impl Runner for Script {
                 });
             }
             "new-leader" => {
-                self.has_unstable_leader = name == "always";
+                self.has_unstable_leader = match name {
+                    "always" => true,
+                    "" => false,
+                    _ => return Err(format!("invalid argument '{name}'").into()),
+                };
                 self.change_leader();
             }
             _ => _ = self.world.run(command)?,
         }
+
         self.advance(Duration::from_secs(3));
         Ok(String::new())
     }

@@ -19,7 +19,7 @@ use crate::storage::{Action, AnyObject, Change, EventBatch};
 
 /// Runs the golden scripts. Set `UPDATE_GOLDENFILES=1` to regenerate their output.
 #[test]
-fn scripts() {
+fn golden_scripts() {
     let directory = "src/services/controllers/allocator/tests/scripts";
     crate::testutil::golden::for_each_script(directory, |path| {
         goldenscript::run(&mut Harness::new(), path)
@@ -36,6 +36,7 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
             last_removed + 2
         );
     }
+
     let mut pick = |count: usize| rng.random_range(0..count);
     let (service, node) = (format!("s{}", pick(4)), format!("n{}", pick(3)));
     let task = format!("{service}.{}", pick(5));
@@ -44,6 +45,7 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
         last_removed + 2,
         last_removed + 1 + pick(2)
     );
+
     match pick(16) {
         0 => format!("service {service} {networks} port={}/80", 8000 + pick(2)),
         1 => format!(

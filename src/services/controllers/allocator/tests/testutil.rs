@@ -49,7 +49,24 @@ impl goldenscript::Runner for Harness {
             Some(key) => (key.as_str(), arg.value.as_str()),
             None => (arg.value.as_str(), ""),
         });
-        Ok(self.command(&command.name, &args.collect::<Vec<_>>()))
+        let args = Vec::from_iter(args);
+
+        // Random commands may name an object that is gone. In a stored script, that is a mistake.
+        let exists = match (command.name.as_str(), &args[..]) {
+            ("assign" | "state" | "stop", [(id, _), ..]) | ("rm", [("task", _), (id, _)]) => {
+                self.get::<Task>(id).is_some()
+            }
+            ("usage", [(id, _)]) | ("rm", [("network", _), (id, _)]) => {
+                self.get::<Network>(id).is_some()
+            }
+            ("rm", [("service", _), (id, _)]) => self.get::<Service>(id).is_some(),
+            ("rm", [("node", _), (id, _)]) => self.get::<Node>(id).is_some(),
+            _ => true,
+        };
+        if !exists {
+            return Err("no such object".into());
+        }
+        Ok(self.command(&command.name, &args))
     }
 
     fn end_block(&mut self) -> Result<String, Box<dyn Error>> {
@@ -126,6 +143,8 @@ impl Harness {
             due.is_none()
         });
         assert!(is_idle, "the allocator does not converge");
+
+        // The allocator's memory must equal what a new leader would load.
         let rebuilt = self
             .store
             .view(|view| State::load(view, self.now.instant))
@@ -138,6 +157,7 @@ impl Harness {
             self.all::<Task>(),
             self.all::<Node>(),
         ];
+
         let mut previous = std::mem::take(&mut self.printed);
         let (mut output, mut taken) = (String::new(), HashSet::new());
         for object in tables.iter().flatten() {
@@ -411,6 +431,7 @@ fn service_spec(name: &str, args: &Args) -> ServiceSpec {
         ..ServiceSpec::default()
     };
     let mut networks: Vec<NetworkAttachmentConfig> = Vec::new();
+
     for &(key, value) in args {
         match (key, networks.last_mut()) {
             ("net", _) => networks.push(NetworkAttachmentConfig {
@@ -441,6 +462,7 @@ fn service_spec(name: &str, args: &Args) -> ServiceSpec {
             _ => panic!("invalid argument {key}"),
         }
     }
+
     spec.task.get_or_insert_default().networks = networks;
     spec
 }

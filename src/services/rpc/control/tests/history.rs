@@ -604,6 +604,7 @@ async fn object_older_than_the_history_can_go_back_to_its_first_spec() {
 #[tokio::test]
 async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
     for is_purged in [true, false] {
+        // The history takes a secret's value only when the secret is removed.
         let f = Fixture::new();
         f.deploy_shop().await;
         assert!(!f.history_holds(VALUE) && !f.history_holds(b"needle-auth"));
@@ -611,6 +612,7 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
         f.sweep_after(DAY - 60, &[]).await;
         assert!(f.history_holds(VALUE));
 
+        // An offline reader can ask for the value. A diff or a dry run through the API omits it.
         let request = GetHistoryDiffRequest {
             object: "key".into(),
             ..Default::default()
@@ -628,6 +630,8 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
             .encode_to_vec(),
             VALUE
         ));
+
+        // Nor can a client read the history's rows as resources.
         for row in f.all::<Resource>() {
             let resource_id = row.id.clone();
             let request = Request::new(GetResourceRequest { resource_id });
@@ -645,6 +649,7 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
                 .is_empty()
         );
 
+        // A purge erases the value at once. Otherwise it goes after a day.
         if is_purged {
             let object = "key".to_owned();
             let entries = f.store.proposer().history().len();
@@ -1038,6 +1043,7 @@ impl Operation {
 async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
     let f = Fixture::new();
     let (mut specs, mut log, mut states) = (BTreeMap::new(), Vec::new(), Vec::new());
+
     for (term, (operations, committed)) in (2..).zip(rounds) {
         f.store.hold();
         let mut calls = Vec::new();
@@ -1058,6 +1064,7 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
                 tokio::task::yield_now().await;
             }
         }
+
         let mut entries = f.store.lose_leadership();
         entries.truncate(committed);
         f.store.proposer().add_to_history(entries.clone());
@@ -1067,11 +1074,13 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
         }
         f.store.lead(term);
     }
+
     f.store.release();
     assert_eq!(f.service_specs(), specs);
     let records = f.changes("").await;
     let line = |r: &HistoryRecord| format!("{} {} {}", query::actor_text(r), r.verb, r.name);
     assert_eq!(Vec::from_iter(records.iter().map(line)), log);
+
     // A restore leaves the force counter alone.
     let settings = |mut specs: BTreeMap<String, ServiceSpec>| {
         specs
@@ -1079,6 +1088,7 @@ async fn check_against_model(rounds: Vec<(Vec<Operation>, usize)>) {
             .for_each(|spec| task_mut(spec).force_update = 0);
         specs
     };
+
     // Drops the specs that newer records repeat.
     f.sweep_after(0, &[]).await;
     for (record, state) in records.iter().zip(states) {

@@ -68,6 +68,7 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
     truncate_description(&mut description);
     let mut status = huge_status(shape);
     truncate_status(&mut status, &Task::default());
+
     let [mut swarmd, mut engine] = ["swarmd", "engine"].map(|id| Node {
         description: Some(description.clone()),
         certificate: Some(Certificate {
@@ -86,10 +87,12 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
         let create = |tx: &mut Tx| tasks.try_for_each(|task| tx.create(task).map(drop));
         env.store.update(create).await.unwrap();
     }
+
     let engine = env.get::<Node>("engine").unwrap();
     let drain = |spec: &mut NodeSpec| spec.set_availability(Drain);
     assert_eq!(update(&env, &engine, drain).await, "OK");
     assert_eq!(remove(&env, "engine").await, "OK");
+
     assert!(env.all::<Node>().is_empty());
     let revoked = &env.all::<Cluster>()[0].blacklisted_certificates;
     assert!(revoked.contains_key("swarmd") && revoked.contains_key("engine"));
@@ -238,8 +241,11 @@ fn fuzz_grpc_control() {
         env.put([node("w1", Worker, Ready)]).await;
         env.create(replicated_spec("db")).await
     });
+
     // Requests are validated in full, but leave the state as it is.
     env.store.proposer().refuse(Some(ProposeError::Dropped));
+
+    // The seeds are one request for each RPC, in the order of the match below.
     let secret = SecretSpec {
         annotations: named("s"),
         data: b"data".into(),
@@ -285,6 +291,8 @@ fn fuzz_grpc_control() {
     let seeds = (0u8..)
         .zip(requests)
         .map(|(rpc, request)| [vec![rpc], request].concat());
+
+    // Any answer will do, as long as the service does not panic.
     crate::testutil::fuzz::run("grpc_control", seeds.collect(), move |input| {
         let Some((rpc, bytes)) = input.split_first() else {
             return;
