@@ -30,7 +30,7 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
                 "use sudo -E, which keeps the variables that a stack file needs; or, to give a \
                  group such as docker full control, set control-group in swarmd's settings"
             }
-            _ => "`systemctl status swarmd` shows whether this node is a running manager",
+            _ => "`docker info` and `systemctl status swarmd` show why no manager runs here",
         };
         anyhow::bail!(
             "cannot reach the manager at {}: {error}; {remedy}",

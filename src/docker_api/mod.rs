@@ -26,6 +26,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
@@ -58,6 +59,8 @@ const USER_HEADER: &str = "swarm-user";
 #[derive(Clone)]
 pub struct Api {
     context: Arc<Context>,
+    /// The state directory, for the advice of a pair that finds it empty.
+    state_dir: Option<Arc<Path>>,
     _event_recorder: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -74,8 +77,14 @@ impl Api {
                 events,
                 actor: Arc::default(),
             }),
+            state_dir: None,
             _event_recorder: Arc::new(AbortOnDropHandle::new(recorder)),
         }
+    }
+
+    pub(crate) fn with_state_dir(self, path: &Path) -> Api {
+        let state_dir = Some(path.into());
+        Api { state_dir, ..self }
     }
 
     fn state(&self) -> NodeState {

@@ -15,6 +15,7 @@ mod cluster_volumes;
 mod compare;
 mod confinement;
 mod dev;
+mod disks;
 mod docker_cli;
 mod downtime;
 mod everyday;

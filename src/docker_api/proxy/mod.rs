@@ -7,6 +7,7 @@
 
 mod backends;
 mod containers;
+pub(crate) mod data_root;
 pub mod engine_config;
 mod events;
 mod networks;
@@ -61,7 +62,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().clone();
     let route = Route::of(request.method(), &uri);
     if matches!(route, Route::Swarm | Route::ServiceWrite) {
-        system::check_migrated(backends, request.method(), &uri).await?;
+        system::check_inactive(backends, request.method(), &uri).await?;
     }
 
     match route {

@@ -12,6 +12,7 @@ use http::{HeaderValue, Method, StatusCode, Uri};
 use serde_json::Value;
 
 use super::backends::{Backends, array_elements};
+use super::data_root::DataRoot;
 use crate::docker_api::routes::response::json;
 use crate::docker_api::{Error, NodeState, Result};
 
@@ -68,7 +69,16 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
         ask_engine(backends, backends.engine.get(uri))
     );
     let mut swarmd_info = swarmd_info?;
-    let swarm = swarmd_info["Swarm"].clone();
+    let mut swarm = swarmd_info["Swarm"].clone();
+
+    if let Ok(info) = &engine_info
+        && let Some(advice) = explain_missing_state(backends, info).await
+    {
+        let warning = Value::from(format!("WARNING: {advice}"));
+        swarm["Warnings"] = array_elements(&swarm["Warnings"])
+            .chain([warning])
+            .collect();
+    }
 
     let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
@@ -88,9 +98,10 @@ pub(crate) async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     Ok(with_warnings(info, extra_warnings))
 }
 
-/// Rejects a swarm request if the host was paired while its Engine is a manager. Docker's own message
-/// would advise `docker swarm init` on a host that already manages a swarm.
-pub(crate) async fn check_migrated(backends: &Backends, method: &Method, uri: &Uri) -> Result<()> {
+/// Rejects a swarm request if this node is inactive although its host belongs to a cluster: either
+/// the Engine is a manager, or the state directory is missing. Docker's own message would advise
+/// `docker swarm init` there.
+pub(crate) async fn check_inactive(backends: &Backends, method: &Method, uri: &Uri) -> Result<()> {
     // The migration itself joins, and the proxy's probe must not wait for the Engine.
     let is_exempt = uri.path().contains("/swarm/") || method == Method::OPTIONS;
     if is_exempt || !matches!(backends.api.state(), NodeState::Inactive) {
@@ -102,8 +113,28 @@ pub(crate) async fn check_migrated(backends: &Backends, method: &Method, uri: &U
              socket. Run `swarmctl migrate` to move the swarm to swarmd, or `swarmd-pair disable` to \
              return the socket.",
         )),
+        Ok(Ok(info)) => match explain_missing_state(backends, &info).await {
+            Some(advice) => Err(Error::unavailable(format!(
+                "This node is not a swarm manager. {advice}"
+            ))),
+            None => Ok(()),
+        },
         _ => Ok(()),
     }
+}
+
+/// Returns the advice for an inactive node whose Engine, described by `info`, was paired before.
+async fn explain_missing_state(backends: &Backends, info: &Value) -> Option<String> {
+    let swarm = &info["Swarm"];
+    if !matches!(backends.api.state(), NodeState::Inactive) || swarm["ControlAvailable"] == true {
+        return None;
+    }
+
+    let state_dir = backends.api.state_dir.as_deref()?;
+    let node_id = swarm["NodeID"].as_str().unwrap_or_default();
+    DataRoot::of(info)
+        .explain_missing_state(state_dir, node_id)
+        .await
 }
 
 /// Returns an `/info` response with additional warnings.

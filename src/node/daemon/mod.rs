@@ -214,7 +214,9 @@ impl Daemon {
             let listener = listen(socket, engine.iter().map(Upstream::socket))
                 .with_context(|| format!("cannot serve the Docker API at {address}"))?;
 
-            let api = api.get_or_insert_with(|| Api::new(status.subscribe(), lifecycle.clone()));
+            let api = api.get_or_insert_with(|| {
+                Api::new(status.subscribe(), lifecycle.clone()).with_state_dir(state_dir.path())
+            });
             let capacity = match scope {
                 Some(_) => {
                     Capacity::limited().context("cannot start a thread for the Docker API")?
@@ -390,10 +392,12 @@ impl Daemon {
         self.require_no_node()?;
         let archive = self.find_archive().await.map_err(unavailable)?;
         archive.ok_or_else(|| {
-            Error::unavailable(
-                "cannot force a new cluster: this node has no swarm state to recover; restore a \
-                 backup with `swarm-db restore` or, to create a cluster, omit --force-new-cluster",
-            )
+            Error::unavailable(format!(
+                "cannot force a new cluster: this node has no swarm state to recover; mount the \
+                 disk of {} and restart swarmd, restore a backup with `swarm-db restore` or, to \
+                 create a cluster, omit --force-new-cluster",
+                self.state_dir.path().display()
+            ))
         })
     }
 

@@ -41,8 +41,14 @@ pub(crate) async fn check(
     for container in containers.as_array().into_iter().flatten() {
         let mounts = container["Mounts"].as_array().into_iter().flatten();
         let is_mounted = |socket: &&PathBuf| {
-            let source = |mount: &Value| std::fs::canonicalize(text(&mount["Source"]));
-            mounts.clone().flat_map(source).any(|path| path == **socket)
+            // Resolve only likely paths. Any other may be a volume on a disk or share that hangs.
+            let sources = mounts
+                .clone()
+                .map(|mount| Path::new(text(&mount["Source"])));
+            let likely = sources.filter(|source| source.file_name() == socket.file_name());
+            likely
+                .flat_map(Path::canonicalize)
+                .any(|path| path == **socket)
         };
         let Some(socket) = sockets.iter().find(is_mounted) else {
             continue;

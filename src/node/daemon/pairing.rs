@@ -6,10 +6,15 @@
 //! touched. Each step is idempotent, and the sequence repeats after either process restarts.
 //!
 //! After a restore, the Engine instead joins as the node that the backup has for this host.
+//!
+//! An Engine that was paired and is now inactive joins again only if it still has its
+//! [data root](DataRoot). Suppose that a server boots without Docker's disk. If the Engine joined as
+//! a new node, a database could start there on an empty volume and take writes. So the pairing
+//! fails instead, and the node stays down until the disk is back.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -29,7 +34,8 @@ use super::volumes::{VolumeChecker, is_anonymous};
 use crate::api::admin::admin_client::AdminClient;
 use crate::api::admin::nodes_client::NodesClient;
 use crate::api::admin::{
-    ForgetVolumeRequest, PairEngineRequest, ReplaceEngineRequest, StaleAddress, StatusRequest,
+    ForgetVolumeRequest, MissingDataRoot, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
+    StatusRequest, StatusResponse,
 };
 use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
@@ -37,6 +43,7 @@ use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
 use crate::docker_api::engine_config::EngineConfig;
+use crate::docker_api::proxy::data_root::{DataRoot, SWARM_STATE_FILE};
 use crate::docker_api::proxy::{Upstream, event_lines};
 use crate::identity::enroll::join::request_kek;
 use crate::identity::keys::ca_key::Protection;
@@ -45,6 +52,7 @@ use crate::identity::{Clock, SecurityConfig, UnlockKey};
 use crate::manager::offline_renewal::InvalidEngineCertificate;
 use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
 use crate::node::{NodeConfig, addresses};
+use crate::services::model::remedy::ManagerRemedy;
 use crate::services::plugins;
 use crate::services::server::bind_remote;
 use crate::storage::backup::mirror;
@@ -59,6 +67,8 @@ const VOLUME_REMOVALS_URI: &str =
 /// The list of the Engine's containers that belong to tasks, including stopped ones.
 const TASK_CONTAINERS_URI: &str =
     "/containers/json?all=1&filters=%7B%22label%22:%5B%22com.docker.swarm.task.id%22%5D%7D";
+
+const RESTART_ENGINE: &str = "systemctl restart docker";
 
 /// A pairing failure that needs special handling in `docker info` and `swarmctl doctor`.
 #[derive(Debug, thiserror::Error)]
@@ -77,10 +87,40 @@ pub(super) enum PairError {
          backup's time, and then run `swarmctl cluster resume`"
     )]
     CaKeyLocked,
+    /// The Engine has started without the data root that it was paired with.
+    #[error(
+        "the Engine has started without its data in {}, whose disk may not be mounted; this node \
+         runs no tasks meanwhile",
+        .0.path
+    )]
+    DataRootMissing(MissingDataRoot),
+    /// The data root was mounted after the Engine had started on the empty mount point.
+    #[error("the Engine was started before its data in {} was there", .0.display())]
+    DataRootLate(PathBuf),
+}
+
+impl PairError {
+    /// Returns the shell command that ends this error, if there is just one.
+    pub(super) fn command(&self) -> Option<String> {
+        match self {
+            PairError::EngineFailed { command, .. } => Some(command.clone()),
+            PairError::DataRootLate(_) => Some(RESTART_ENGINE.to_owned()),
+            _ => None,
+        }
+    }
+
+    /// Returns the remedies that `docker info` appends to this error.
+    pub(super) fn advice(&self) -> Option<String> {
+        if let PairError::DataRootMissing(missing) = self {
+            let [mount, give_up] = ManagerRemedy::for_data_root(missing);
+            return Some(format!("{mount}; {give_up}"));
+        }
+        self.command().map(|command| format!("run `{command}`"))
+    }
 }
 
 /// The `Swarm` object of the Engine's `/info`.
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SwarmInfo {
     #[serde(rename = "NodeID")]
@@ -93,7 +133,7 @@ struct SwarmInfo {
     error: String,
     /// From the enclosing object.
     #[serde(skip)]
-    data_root: PathBuf,
+    data_root: DataRoot,
     /// From the enclosing object.
     #[serde(skip)]
     daemon_id: String,
@@ -126,7 +166,7 @@ impl SwarmInfo {
         }
 
         // No request changes the address of an Engine that has joined.
-        let file = self.data_root.join("swarm/docker-state.json");
+        let file = self.data_root.path().join(SWARM_STATE_FILE);
         let file = shell_word(&file.to_string_lossy());
         Some(StaleAddress {
             ip: ip.to_string(),
@@ -134,6 +174,56 @@ impl SwarmInfo {
                 r"sed -i 's/\b{ip}\b/{manager_ip}/g' {file} && systemctl restart docker"
             )),
         })
+    }
+
+    fn swarm_dir(&self) -> PathBuf {
+        self.data_root.path().join("swarm")
+    }
+
+    /// Returns whether this is the Engine of the last pairing, on the same data root. It may have
+    /// lost its swarm state. Without a mark, only the daemon ID can be compared.
+    async fn has_paired_data(&self, settings: &Settings) -> anyhow::Result<bool> {
+        if settings.engine_daemon_id != self.daemon_id {
+            return Ok(false);
+        }
+        if !settings.is_data_root_marked {
+            return Ok(true);
+        }
+
+        let node_id = settings.engine_id.as_deref().unwrap_or_default();
+        let has_mark = self.data_root.has_mark(node_id).await;
+        has_mark.with_context(|| format!("cannot read {}", self.data_root.path().display()))
+    }
+
+    /// Fails if this inactive Engine was paired before, and no longer runs on the same data.
+    /// `commands` are the shell commands with which the operator can give that data up.
+    async fn check_may_rejoin(
+        &self,
+        settings: &Settings,
+        commands: Vec<String>,
+    ) -> anyhow::Result<()> {
+        if settings.engine_id.is_none() {
+            return Ok(());
+        }
+
+        // A disk that was mounted late has the mark, but the Engine knows none of its volumes. If
+        // the disk cannot be read, the next step says so.
+        let current = self.data_root.path();
+        if self.data_root.has_swarm_state().await.unwrap_or(false) {
+            return Err(PairError::DataRootLate(current.to_owned()).into());
+        }
+        if self.has_paired_data(settings).await? {
+            return Ok(());
+        }
+
+        // The two paths differ if Docker has lost its setting `data-root`.
+        let recorded = settings.engine_data_root.as_deref().unwrap_or(current);
+        let missing = MissingDataRoot {
+            path: recorded.display().to_string(),
+            current_path: current.display().to_string(),
+            commands,
+        };
+        Err(PairError::DataRootMissing(missing).into())
     }
 
     fn manager_addrs(&self) -> Vec<String> {
@@ -155,6 +245,8 @@ pub(crate) struct Pairing {
     /// The paths of this process's Docker API sockets.
     api_sockets: Vec<PathBuf>,
     migrating: AtomicBool,
+    /// Whether the last attempt to mark the data root failed, so that only the first is logged.
+    has_mark_failed: AtomicBool,
     /// From the last `/info`. That request is costly: the Engine runs several programs for it.
     authorization_plugins: Mutex<Vec<String>>,
     stale_address: Mutex<Option<StaleAddress>>,
@@ -171,6 +263,7 @@ impl Pairing {
             state_dir,
             api_sockets,
             migrating: AtomicBool::new(false),
+            has_mark_failed: AtomicBool::new(false),
             authorization_plugins: Mutex::default(),
             stale_address: Mutex::default(),
         }
@@ -187,11 +280,31 @@ impl Pairing {
     /// Fails if the Engine is in no swarm. A `swarmd` worker saves no token to join it with later.
     pub(crate) async fn check_joined(&self) -> anyhow::Result<()> {
         ensure!(
-            !self.swarm_info().await?.is_inactive(),
+            !self.check_worker().await?.is_inactive(),
             "it has not joined, and a worker has no token for it; promote this node, or leave and \
              join again"
         );
         Ok(())
+    }
+
+    /// Returns the state of a worker's Engine. Fails if the Engine lacks its data root.
+    async fn check_worker(&self) -> anyhow::Result<SwarmInfo> {
+        let swarm = self.swarm_info().await?;
+        let settings = Settings::load(&self.state_dir)?;
+        if swarm.is_inactive() {
+            // Only a manager can pair with an Engine that was joined by hand.
+            let commands = [
+                "docker swarm leave",
+                "docker swarm join --token TOKEN MANAGER",
+            ];
+            swarm
+                .check_may_rejoin(&settings, commands.map(String::from).into())
+                .await?;
+        } else if settings.engine_id.as_ref() == Some(&swarm.node_id) {
+            // The pair may date from a version that made no mark.
+            self.record_engine(swarm.clone()).await?;
+        }
+        Ok(swarm)
     }
 
     /// Returns whether the Engine is itself a manager.
@@ -236,7 +349,7 @@ impl Pairing {
     /// Returns the Engine's swarm directory, and the addresses of the managers that it knows.
     pub(crate) async fn swarm_dir_and_managers(&self) -> anyhow::Result<(PathBuf, Vec<String>)> {
         let swarm = self.swarm_info().await?;
-        Ok((swarm.data_root.join("swarm"), swarm.manager_addrs()))
+        Ok((swarm.swarm_dir(), swarm.manager_addrs()))
     }
 
     /// Fails unless the Engine can join a new cluster.
@@ -248,13 +361,18 @@ impl Pairing {
              migrate`"
         );
 
-        // Both a leave and a failed join would make the Engine delete this backup.
-        if let Ok(Some(backup)) = mirror::find(&swarm.data_root.join("swarm")) {
-            bail!(
-                "Docker's swarm directory holds the backup of a cluster; to restore it, run \
-                 `swarmctl cluster recover`; to create an empty cluster, first move {} elsewhere",
-                backup.path.display()
-            );
+        let root = &swarm.data_root;
+        let state_dir = self.state_dir.path();
+        if let Some(advice) = root.explain_missing_state(state_dir, &swarm.node_id).await {
+            // Both a leave and a failed join would make the Engine delete a backup.
+            let first_step = match root.find_backup().await {
+                Some(_) => "move that backup elsewhere".to_owned(),
+                None => format!(
+                    "run `docker -H unix://{} swarm leave`",
+                    self.engine_socket()
+                ),
+            };
+            bail!("{advice}. To create an empty cluster instead, first {first_step}");
         }
 
         ensure!(swarm.is_inactive(), self.other_swarm_message());
@@ -310,12 +428,12 @@ impl Pairing {
 
         // Record what the Engine reports. It can be paired only once it has a node ID.
         let mut settings = Settings::load(&self.state_dir)?;
-        settings.engine_data_root = Some(swarm.data_root.clone());
+        settings.engine_data_root = Some(swarm.data_root.path().to_owned());
         settings.save(&self.state_dir)?;
         *self.stale_address.lock() = swarm.stale_address(&settings, advertise.ip());
 
         if swarm.node_id.is_empty() && swarm.local_node_state == "error" {
-            return Err(self.engine_failure(swarm).into());
+            return Err(self.engine_failure(swarm).await.into());
         }
         ensure!(
             !swarm.node_id.is_empty(),
@@ -377,7 +495,7 @@ impl Pairing {
     ) -> anyhow::Result<SwarmInfo> {
         let mut swarm = self.swarm_info().await?;
         let token = self
-            .prepare_join(manager, &swarm, local_addr, advertise.ip())
+            .prepare_join(manager, &swarm, listen, local_addr, advertise.ip())
             .await?;
 
         // The Engine joins paused, so that it gets no task for workers before the pair is recorded.
@@ -416,9 +534,8 @@ impl Pairing {
         }
 
         // If the state directory has moved to another host, the former Engine may still be running.
-        let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
         let (former_engine_id, volume_names) = match &settings.engine_id {
-            Some(id) if is_same_daemon && *id != swarm.node_id => {
+            Some(id) if *id != swarm.node_id && swarm.has_paired_data(settings).await? => {
                 (id.clone(), self.named_volumes().await?)
             }
             _ => Default::default(),
@@ -444,7 +561,7 @@ impl Pairing {
         settings: &Settings,
         local_addr: SocketAddr,
     ) -> anyhow::Result<String> {
-        let swarm_dir = swarm.data_root.join("swarm");
+        let swarm_dir = swarm.swarm_dir();
         if let Err(error) = mirror::set_swarm_dir(&self.state_dir, &swarm_dir) {
             tracing::warn!(%error, "cannot record Docker's swarm directory");
         }
@@ -459,7 +576,7 @@ impl Pairing {
                 engine: self.engine.clone(),
                 manager,
                 node_id: swarm.node_id.clone(),
-                data_root: swarm.data_root.clone(),
+                data_root: swarm.data_root.path().to_owned(),
                 is_new_host: true,
             };
             checker
@@ -472,7 +589,7 @@ impl Pairing {
             }
         }
 
-        self.save_engine_id(swarm)
+        self.record_engine(swarm).await
     }
 
     /// Returns a token if the Engine has to join. After a restore, that token stands for the node ID
@@ -481,6 +598,7 @@ impl Pairing {
         &self,
         manager: &Channel,
         swarm: &SwarmInfo,
+        listen: SocketAddr,
         local_addr: SocketAddr,
         advertised_ip: IpAddr,
     ) -> anyhow::Result<Option<String>> {
@@ -508,8 +626,19 @@ impl Pairing {
             return Ok(Some(token));
         }
 
-        // The Engine is in no swarm. Unless it replaces a restored node, it joins as an ordinary
-        // worker.
+        // The Engine is in no swarm. Only a restore expects it to have a new data root. A backup
+        // from the middle of a migration has no pair, and so gets a pause but no token.
+        let is_restore = matches!(token, Ok(Some(_)))
+            || manager_status(manager.clone())
+                .await
+                .is_some_and(|status| status.paused);
+        if !is_restore {
+            let settings = Settings::load(&self.state_dir)?;
+            let commands = self.replacement_commands(&settings, listen, advertised_ip)?;
+            swarm.check_may_rejoin(&settings, commands).await?;
+        }
+
+        // Unless the Engine replaces a restored node, it joins as an ordinary worker.
         check_can_sign(manager.clone()).await?;
         let Some(token) = token? else {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
@@ -519,12 +648,41 @@ impl Pairing {
         // If the old host's directory was copied here while Docker ran, the Engine would take its
         // key and tasks from there, and ignore the token.
         for name in ["certificates", "worker"] {
-            let path = swarm.data_root.join("swarm").join(name);
+            let path = swarm.swarm_dir().join(name);
             if let Err(error) = files::if_exists(tokio::fs::remove_dir_all(&path).await) {
                 tracing::warn!(?path, %error, "cannot remove copied state of the Docker Engine");
             }
         }
         Ok(Some(token))
+    }
+
+    /// Returns the commands that join the Engine as [`Pairing::join`] would, and give it the labels
+    /// and homes of its former node. They hold no token, because notifications include them.
+    fn replacement_commands(
+        &self,
+        settings: &Settings,
+        listen: SocketAddr,
+        advertised_ip: IpAddr,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut flags = format!("--advertise-addr {advertised_ip}");
+        if !listen.ip().is_unspecified() {
+            let addr = SocketAddr::new(listen.ip(), pair::ENGINE_PORT);
+            flags += &format!(" --listen-addr {}", shell_word(&addr.to_string()));
+        }
+        if let Some(addr) = &settings.data_path_addr {
+            flags += &format!(" --data-path-addr {}", shell_word(addr));
+        }
+
+        let docker = format!("docker -H unix://{}", shell_word(&self.engine_socket()));
+        let token = "$(docker swarm join-token -q worker)";
+        let manager = shell_word(&addresses::on_interface(listen, advertised_ip)?.to_string());
+        let former_id = settings.engine_id.as_deref().unwrap_or_default();
+        Ok(vec![
+            format!("{docker} swarm join --token {token} {flags} {manager}"),
+            format!(
+                "swarmctl node replace {former_id} $({docker} info -f '{{{{.Swarm.NodeID}}}}')"
+            ),
+        ])
     }
 
     /// Returns true if the paired Engine has the key or the address of another host, as after a copy
@@ -552,9 +710,10 @@ impl Pairing {
         Ok(containers.as_array().is_some_and(Vec::is_empty))
     }
 
-    fn engine_failure(&self, swarm: SwarmInfo) -> PairError {
-        let mut command = "systemctl restart docker".to_owned();
-        if InvalidEngineCertificate::find(&swarm.data_root, &Clock::system()).is_some() {
+    async fn engine_failure(&self, swarm: SwarmInfo) -> PairError {
+        let find = |root: &Path| Ok(InvalidEngineCertificate::find(root, &Clock::system()));
+        let mut command = RESTART_ENGINE.to_owned();
+        if let Ok(Some(_)) = swarm.data_root.access(find).await {
             let dir = shell_word(&self.state_dir.path().to_string_lossy());
             command = format!(
                 "systemctl stop swarmd && swarm-db renew-certs {dir} && systemctl start swarmd && \
@@ -578,7 +737,7 @@ impl Pairing {
         let (Some(manager), Some(token)) = (&config.join_addr, &config.join_token) else {
             return Ok(None);
         };
-        if !self.swarm_info().await?.is_inactive() {
+        if !self.check_worker().await?.is_inactive() {
             return Ok(None);
         }
 
@@ -589,7 +748,7 @@ impl Pairing {
         let swarm = self
             .join(config, manager, advertise, &token, &availability)
             .await?;
-        self.save_engine_id(swarm).map(Some)
+        self.record_engine(swarm).await.map(Some)
     }
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
@@ -600,6 +759,10 @@ impl Pairing {
             settings.engine_joining || settings.engine_id.as_ref() == Some(&swarm.node_id);
         if is_ours && !swarm.is_inactive() && !swarm.control_available {
             self.engine.post("/swarm/leave", None).await?;
+        }
+
+        if let Err(error) = swarm.data_root.remove_mark().await {
+            tracing::warn!(%error, "cannot remove the mark in Docker's directory");
         }
         Ok(())
     }
@@ -748,8 +911,25 @@ impl Pairing {
         self.swarm_info().await
     }
 
-    fn save_engine_id(&self, swarm: SwarmInfo) -> anyhow::Result<String> {
+    /// Records the pair in Docker's directory and in the settings. Returns the Engine's node ID.
+    async fn record_engine(&self, swarm: SwarmInfo) -> anyhow::Result<String> {
+        // A pair works without a mark, so a full or read-only disk only postpones the mark.
+        let marked = swarm.data_root.mark(&swarm.node_id).await;
+        let had_failed = self
+            .has_mark_failed
+            .swap(marked.is_err(), Ordering::Relaxed);
+        if let Err(error) = &marked
+            && !had_failed
+        {
+            tracing::warn!(path = ?swarm.data_root.path(), %error, "cannot mark Docker's directory");
+        }
+
+        // An earlier mark still counts after a failure, whose cause may be the loss of the disk.
         let mut settings = Settings::load(&self.state_dir)?;
+        let is_same_node = settings.engine_id.as_ref() == Some(&swarm.node_id);
+        let was_marked = settings.is_data_root_marked && is_same_node;
+        settings.is_data_root_marked = was_marked || marked.is_ok();
+        settings.engine_data_root = Some(swarm.data_root.path().to_owned());
         settings.engine_id = Some(swarm.node_id.clone());
         settings.engine_joining = false;
         settings.engine_daemon_id = swarm.daemon_id;
@@ -760,12 +940,10 @@ impl Pairing {
     /// Returns the address that the Engine joined through, unless `dockerd` has restarted since.
     /// The Docker API reports neither fact, so this reads the Engine's swarm directory.
     async fn join_addr(&self, swarm: &SwarmInfo) -> anyhow::Result<Option<String>> {
-        let swarm_dir = swarm.data_root.join("swarm");
         // The `worker` directory was last modified by the join, which creates its only file. The
         // default bridge dates from the last start, because `dockerd` recreates it.
-        let joined_at = tokio::fs::metadata(swarm_dir.join("worker"))
-            .await?
-            .modified()?;
+        let modified = |root: &Path| root.join("swarm/worker").metadata()?.modified();
+        let joined_at = swarm.data_root.access(modified).await?;
         if let Ok(bridge) = self.engine.get("/networks/bridge").await
             && let Ok(started_at) = text(&bridge["Created"]).parse::<jiff::Timestamp>()
             && started_at > jiff::Timestamp::try_from(joined_at)?
@@ -773,7 +951,8 @@ impl Pairing {
             return Ok(None);
         }
 
-        let state = tokio::fs::read(swarm_dir.join("docker-state.json")).await?;
+        let read = |root: &Path| std::fs::read(root.join(SWARM_STATE_FILE));
+        let state = swarm.data_root.access(read).await?;
         let state: Value = serde_json::from_slice(&state)?;
         Ok(state["RemoteAddr"].as_str().map(str::to_owned))
     }
@@ -784,7 +963,7 @@ impl Pairing {
             Vec::deserialize(&info["Plugins"]["Authorization"]).unwrap_or_default();
         let swarm = SwarmInfo::deserialize(&info["Swarm"]);
         Ok(SwarmInfo {
-            data_root: text(&info["DockerRootDir"]).into(),
+            data_root: DataRoot::of(&info),
             daemon_id: text(&info["ID"]).into(),
             ..swarm.context("cannot decode the Engine's swarm state")?
         })
@@ -837,17 +1016,21 @@ async fn redirect_tasks(
     Ok(())
 }
 
+/// Returns the status of the local manager, unless it does not answer.
+async fn manager_status(manager: Channel) -> Option<StatusResponse> {
+    let mut admin = AdminClient::new(manager);
+    let response = tokio::time::timeout(RPC_TIMEOUT, admin.status(StatusRequest {})).await;
+    Some(response.ok()?.ok()?.into_inner())
+}
+
 /// Fails if the local manager leads, but cannot decrypt the root CA key. An Engine that tried to
 /// join would wait for its certificate until it timed out.
 async fn check_can_sign(manager: Channel) -> Result<(), PairError> {
-    let mut admin = AdminClient::new(manager);
-    let response = tokio::time::timeout(RPC_TIMEOUT, admin.status(StatusRequest {})).await;
     // The join itself reports a manager that does not answer.
-    let Ok(Ok(response)) = response else {
+    let Some(status) = manager_status(manager).await else {
         return Ok(());
     };
 
-    let status = response.into_inner();
     let protection = status.root_key.unwrap_or_default().protection;
     if status.is_leader && protection == Protection::Unknown.name() {
         return Err(PairError::CaKeyLocked);
@@ -915,5 +1098,132 @@ async fn engine_token(
         // SwarmKit managers take this for a certificate request without a CSR.
         Err(status) if status.code() == Code::InvalidArgument => Ok(token.into()),
         Err(status) => bail!("{}", status.message()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// The Engine of the node `n1` and its data root, as a pairing leaves them.
+    struct Host {
+        pairing: Pairing,
+        engine: SwarmInfo,
+        root: PathBuf,
+        _temp: TempDir,
+    }
+
+    impl Host {
+        /// Returns a host whose Engine has joined, and has yet to be recorded.
+        fn new() -> Host {
+            let temp = tempfile::tempdir().unwrap();
+            let root = temp.path().join("docker");
+            fs::create_dir_all(root.join("swarm")).unwrap();
+            fs::write(root.join(SWARM_STATE_FILE), "{}").unwrap();
+
+            let swarm =
+                json!({ "NodeID": "n1", "LocalNodeState": "active", "ControlAvailable": false });
+            let engine = SwarmInfo {
+                data_root: DataRoot::of(&json!({ "DockerRootDir": root })),
+                daemon_id: "daemon".into(),
+                ..SwarmInfo::deserialize(&swarm).unwrap()
+            };
+            let state_dir = StateDir::open(temp.path().join("swarmd")).unwrap();
+            let upstream = Upstream::engine("/unused".into());
+            Host {
+                pairing: Pairing::new(upstream, state_dir.into(), Vec::new()),
+                engine,
+                root,
+                _temp: temp,
+            }
+        }
+
+        async fn pair(&self) {
+            self.pairing
+                .record_engine(self.engine.clone())
+                .await
+                .unwrap();
+        }
+
+        fn sh(&self, script: &str) {
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-ec", script]).current_dir(&self.root);
+            assert!(shell.status().unwrap().success(), "{script}");
+        }
+
+        /// Returns what would happen if the Engine now turned out to be inactive.
+        async fn verdict(&self) -> &'static str {
+            let settings = Settings::load(&self.pairing.state_dir).unwrap();
+            let Err(error) = self.engine.check_may_rejoin(&settings, Vec::new()).await else {
+                return "joins";
+            };
+
+            assert!(
+                error.to_string().contains(self.root.to_str().unwrap()),
+                "{error}"
+            );
+            match error.downcast_ref() {
+                Some(PairError::DataRootMissing(_)) => "missing",
+                Some(PairError::DataRootLate(_)) => "mounted late",
+                _ => "unreadable",
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn engine_joins_again_only_on_its_own_data_root() {
+        for (fault, expected) in [
+            ("rm -r swarm", "joins"),
+            ("rm -r *", "missing"),
+            ("rm -r ../docker", "missing"),
+            ("rm -r swarm; printf n0 >swarmd-pair", "missing"),
+            ("rm -r *; mkdir swarmd-pair", "unreadable"),
+            ("true", "mounted late"),
+        ] {
+            let host = Host::new();
+            host.pair().await;
+            host.sh(fault);
+            assert_eq!(host.verdict().await, expected, "{fault}");
+
+            // The same holds if the Engine ran on for a while after the fault.
+            host.pair().await;
+            assert_eq!(host.verdict().await, expected, "{fault}, paired again");
+        }
+    }
+
+    #[tokio::test]
+    async fn daemon_id_decides_until_the_mark_can_be_written() {
+        let mut host = Host::new();
+        host.sh("mkdir swarmd-pair");
+        host.pair().await;
+        host.sh("rmdir swarmd-pair; mv swarm ..");
+        assert_eq!(host.verdict().await, "joins");
+        host.engine.daemon_id = "other".into();
+        assert_eq!(host.verdict().await, "missing");
+
+        host.sh("mv ../swarm .");
+        host.pair().await;
+        host.sh("rm -r *");
+        assert_eq!(host.verdict().await, "missing");
+    }
+
+    mod integration {
+        use super::*;
+
+        #[tokio::test]
+        #[ignore = "heavy: make test-integration"]
+        async fn hung_data_root_is_named_and_fails_no_existing_pair() {
+            let host = Host::new();
+            host.pair().await;
+
+            // Opening a FIFO blocks, like any call to a disk that hangs.
+            host.sh("rm -r *; mkfifo swarmd-pair");
+            let (verdict, ()) = tokio::join!(host.verdict(), host.pair());
+            assert_eq!(verdict, "unreadable");
+        }
     }
 }

@@ -41,6 +41,9 @@ pub(crate) struct Settings {
     pub engine_daemon_id: String,
     /// The data root of that Engine, for `swarm-db renew-certs`.
     pub engine_data_root: Option<PathBuf>,
+    /// Whether that data root has the mark of `engine_id`; see `docker_api::proxy::data_root`.
+    /// Versions before 0.8 made no mark.
+    pub is_data_root_marked: bool,
     /// Set from just before the Engine joins until the pair is recorded. The Engine joins with
     /// availability `pause`; after a crash, this tells that apart from a pause by an operator.
     pub engine_joining: bool,

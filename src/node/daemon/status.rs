@@ -170,19 +170,22 @@ impl StatusTask<'_> {
 
     /// Gives the result of a pairing attempt to `docker info` and `swarmctl doctor`.
     fn publish_pairing(&self, error: Option<&anyhow::Error>, bypassed_plugins: &[String]) {
-        let (error, command) = match error.and_then(|error| error.downcast_ref::<PairError>()) {
-            Some(PairError::Unconfirmed(_)) => (None, None),
-            Some(PairError::EngineFailed { command, .. }) => (error, Some(command.clone())),
-            Some(PairError::CaKeyLocked) | None => (error, None),
-        };
-        let advice = command.as_ref().map(|command| format!("; run `{command}`"));
+        let known = error.and_then(|error| error.downcast_ref::<PairError>());
+        let error = error.filter(|_| !matches!(known, Some(PairError::Unconfirmed(_))));
+        let advice = known
+            .and_then(PairError::advice)
+            .map(|advice| format!("; {advice}"));
         let warning = error.map(|error| format!("{error:#}{}", advice.unwrap_or_default()));
         self.update_silently(|status| status.pairing_error = warning);
 
         if let Some(running) = self.node.manager() {
             *running.host_facts.lock() = HostFacts {
                 pairing_error: error.map(|error| format!("{error:#}")).unwrap_or_default(),
-                pairing_command: command,
+                pairing_command: known.and_then(PairError::command),
+                missing_data_root: match known {
+                    Some(PairError::DataRootMissing(missing)) => Some(missing.clone()),
+                    _ => None,
+                },
                 stale_address: self.pairing.and_then(Pairing::stale_address),
                 engine_socket: self.pairing.map(Pairing::engine_socket),
                 stale_mounts: self.status.borrow().stale_mounts.clone(),

@@ -144,7 +144,8 @@ impl VolumeChecker {
         while let Some(entry) = entries.next_entry().await? {
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = entry.path().join("_data");
-            if !path.is_dir() || is_anonymous(&name) {
+            let metadata = tokio::fs::metadata(&path).await;
+            if !metadata.is_ok_and(|metadata| metadata.is_dir()) || is_anonymous(&name) {
                 continue;
             }
             let listed = self.engine.get(&format!("/volumes/{name}")).await;

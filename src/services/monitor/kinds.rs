@@ -103,7 +103,8 @@ pub(super) enum Kind {
     /// Warning. The last [notification](../monitoring.md#notifications) to a receiver failed, or
     /// only other managers have a receiver.
     NotifyFailed,
-    /// Critical. A manager's Engine is stopped, cannot join, or knows only a former port.
+    /// Critical. A manager's Engine is stopped, lacks its data, cannot join, or knows only a former
+    /// port.
     PairingFailed,
     /// Warning. A paired Engine has authorization plugins, which do not see swarm commands.
     PluginBypassed,
@@ -278,7 +279,10 @@ mod tests {
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
-            Kind::PairingFailed => NoCommand("it depends on the Engine's error"),
+            Kind::PairingFailed => Run(
+                "tests/engine/disks.rs",
+                "wiped_data_root_takes_two_commands",
+            ),
             Kind::PluginBypassed => NoCommand("the operator chooses the users' roles"),
             Kind::PluginMissing => NoCommand("the operator knows the plugin's source and settings"),
             Kind::StaleSocket => Run(HOSTS, "stale_socket"),

@@ -4,6 +4,7 @@
 //! recreates the node from that record.
 
 use std::collections::{BTreeSet, HashSet};
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
@@ -18,10 +19,14 @@ use swarm_manager::api::admin::{
 use swarm_manager::api::findings::format_remedies;
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
-use swarm_manager::api::types::{NodeRole, RemoveNodeRequest, node_status};
+use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize};
 use swarm_manager::services::model::remedy::{NodeRef, Remedy};
+
+/// The time that a manager gets to pair with an Engine that was joined by hand.
+const PAIRING_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
@@ -203,6 +208,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     if old_node.id == new_node.id {
         bail!("cannot replace node {} with itself", old_node.id);
     }
+    let old_node = wait_for_new_pair(context, old_node, &new_node).await?;
     let old_spec = old_node.spec.clone().unwrap_or_default();
     if old_spec.desired_role() == NodeRole::Manager {
         let id = old_node.id;
@@ -226,6 +232,31 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     }
 
     remove(context, &[old_node.id], /* force */ false).await
+}
+
+/// Waits for up to [`PAIRING_TIMEOUT`] if `new_node` seems to be the Engine of the pair `old_node`,
+/// which has just been joined by hand. For a few more seconds, the old node then still counts as a
+/// manager, and perhaps as ready. Returns the old node's latest state.
+async fn wait_for_new_pair(
+    context: &mut Context,
+    mut old_node: Node,
+    new_node: &Node,
+) -> anyhow::Result<Node> {
+    let is_pair = pair::swarmd_id(&old_node).is_some() || pair::swarmd_id(new_node).is_some();
+    if !is_pair || old_node.description().hostname != new_node.description().hostname {
+        return Ok(old_node);
+    }
+
+    let is_in_use = |node: &Node| {
+        node.spec().desired_role() == NodeRole::Manager
+            || node.status().state() == node_status::State::Ready
+    };
+    let started = Instant::now();
+    while is_in_use(&old_node) && started.elapsed() < PAIRING_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        old_node = resolve::node(context, &old_node.id).await?;
+    }
+    Ok(old_node)
 }
 
 async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow::Result<()> {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use crate::api::admin::MissingDataRoot;
 use crate::storage::dir::remedy::{Remedy as StorageRemedy, shell_word};
 
 /// An instruction for the operator to repair a manager. In the texts, "there" means the host of the
@@ -142,6 +143,18 @@ pub enum ManagerRemedy {
     RepairPairing,
     #[strum(to_string = "run `{command}` there")]
     RepairEngine { command: String },
+    #[strum(to_string = "mount the disk of {path} on that host, and reboot it")]
+    MountDataRoot { path: String },
+    #[strum(
+        to_string = "mount the disk of {path} on that host, change Docker's data-root from \
+                     {current_path} back to that directory, and reboot"
+    )]
+    ResetDataRoot { path: String, current_path: String },
+    #[strum(
+        to_string = "only if that data is lost for good, run {commands} there; all its volumes then \
+                     start empty"
+    )]
+    GiveUpDataRoot { commands: String },
     #[strum(
         to_string = "correct `advertise-addr` in its swarmd.toml or, on a sole manager, run `docker \
                      swarm init --force-new-cluster --advertise-addr ADDRESS`"
@@ -208,6 +221,25 @@ pub enum ManagerRemedy {
     Upgrade,
     #[strum(to_string = "fix the others, then run `swarmctl doctor` again")]
     FixOthers,
+}
+
+impl ManagerRemedy {
+    /// Returns the remedies for an Engine that lacks its data root, the harmless one first.
+    pub(crate) fn for_data_root(missing: &MissingDataRoot) -> [ManagerRemedy; 2] {
+        let MissingDataRoot {
+            path,
+            current_path,
+            commands,
+        } = missing.clone();
+        let mount = if path == current_path {
+            ManagerRemedy::MountDataRoot { path }
+        } else {
+            ManagerRemedy::ResetDataRoot { path, current_path }
+        };
+
+        let commands = format!("`{}`", commands.join("` and then `"));
+        [mount, ManagerRemedy::GiveUpDataRoot { commands }]
+    }
 }
 
 /// The steps by which a manager gives up its raft data and joins again.

@@ -66,9 +66,12 @@ pub(super) fn check_host(checks: &mut Checks<'_>, manager: &Manager) {
     let error = &manager.host.pairing_error;
     if !error.is_empty() {
         let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
-        let fix = match manager.host.pairing_command.clone() {
-            Some(command) => [ManagerRemedy::RepairEngine { command }],
-            None => [ManagerRemedy::RepairPairing],
+        let fix = if let Some(missing) = &manager.host.missing_data_root {
+            ManagerRemedy::for_data_root(missing).to_vec()
+        } else if let Some(command) = manager.host.pairing_command.clone() {
+            vec![ManagerRemedy::RepairEngine { command }]
+        } else {
+            vec![ManagerRemedy::RepairPairing]
         };
         checks.add(Kind::PairingFailed, Critical, name, message, fix);
     }

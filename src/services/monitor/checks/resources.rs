@@ -44,6 +44,14 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
             continue;
         }
 
+        // Starting Docker would not help an Engine that lacks its data. `check_host` reports that.
+        let lacks_data = checks.facts.managers().any(|manager| {
+            manager.status.node_id == *member_id && manager.host.missing_data_root.is_some()
+        });
+        if lacks_data {
+            continue;
+        }
+
         // The remedy depends on the node's role. If a pair's manager is reachable, only its Engine
         // is down.
         let down = NodeRef {
