@@ -128,7 +128,7 @@ groups:
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="address_stale"})
         for: 5m
         annotations:
-          summary: Host {{ $labels.subject }} advertises an address that it no longer has
+          summary: Host {{ $labels.subject }} advertises an outdated address
       - alert: SwarmAddressesLow
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="addresses_low"})
         for: 5m

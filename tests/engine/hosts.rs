@@ -130,6 +130,37 @@ fn swarm_of_one_survives_a_new_address() {
 }
 
 #[test]
+fn server_that_began_on_loopback_is_told_to_move_its_engine() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut server = Machine::start(&lan, Setup::Pair);
+    server.sh("docker swarm init --advertise-addr 127.0.0.1");
+    server.sh("docker swarm init --force-new-cluster --advertise-addr 192.0.2.1");
+    let worker = Machine::start(&lan, Setup::Engine);
+    worker.join(&server, "worker");
+
+    server.wait_output(
+        "swarmctl doctor | grep -c 'WARNING address_stale.*loopback'",
+        "1",
+    );
+    server.sh(&server.sh("swarmctl doctor | grep -o 'sed -i [^&]*'"));
+    server.engine.restart();
+    server.wait_output("swarmctl doctor | grep address_stale | wc -l", "0");
+
+    server.sh("docker network create -d overlay net");
+    for role in ["manager", "worker"] {
+        let flags = format!("--network net --endpoint-mode dnsrr --constraint node.role=={role}");
+        server.create_service(role, &flags);
+    }
+    worker.wait_output(
+        "docker exec $(docker ps -q) ping -c 1 -W 1 manager >/dev/null",
+        "",
+    );
+}
+
+#[test]
 fn init_that_cannot_pair_leaves_the_host_inactive() {
     if !engine_available() {
         return;

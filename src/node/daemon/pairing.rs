@@ -151,7 +151,8 @@ impl SwarmInfo {
         self.node_addr.parse().ok().filter(|ip| *ip != manager_ip)
     }
 
-    /// Returns the address that the manager or else the Engine advertises, if the host has lost it.
+    /// Returns the address that the manager or else the Engine advertises, if other nodes cannot
+    /// reach this host there.
     fn stale_address(&self, settings: &Settings, manager_ip: IpAddr) -> Option<StaleAddress> {
         if settings.own_addrs.contains(&manager_ip) && !addresses::is_local(manager_ip) {
             return Some(StaleAddress {
@@ -160,19 +161,20 @@ impl SwarmInfo {
             });
         }
 
+        // A single server is often created with 127.0.0.1, and gets a real address before it grows.
         let ip = self.other_address(manager_ip)?;
-        if addresses::is_local(ip) {
+        let is_left_on_loopback = ip.is_loopback() && !manager_ip.is_loopback();
+        if addresses::is_local(ip) && !is_left_on_loopback {
             return None;
         }
 
         // No request changes the address of an Engine that has joined.
         let file = self.data_root.path().join(SWARM_STATE_FILE);
         let file = shell_word(&file.to_string_lossy());
+        let script = replace_address_script(ip, manager_ip);
         Some(StaleAddress {
             ip: ip.to_string(),
-            engine_command: Some(format!(
-                r"sed -i 's/\b{ip}\b/{manager_ip}/g' {file} && systemctl restart docker"
-            )),
+            engine_command: Some(format!("sed -i '{script}' {file} && {RESTART_ENGINE}")),
         })
     }
 
@@ -332,7 +334,7 @@ impl Pairing {
         self.authorization_plugins.lock().clone()
     }
 
-    /// Returns an address that this host advertises but no longer has, as of the last pairing.
+    /// Returns an address that this host advertises but is not reached at, as of the last pairing.
     pub(crate) fn stale_address(&self) -> Option<StaleAddress> {
         self.stale_address.lock().clone()
     }
@@ -978,6 +980,15 @@ impl Pairing {
     }
 }
 
+/// Returns a script for `sed` that replaces `old` in the JSON strings `"IP"` and `"IP:PORT"`.
+fn replace_address_script(old: IpAddr, new: IpAddr) -> String {
+    let [old_host, new_host] = [old, new].map(|ip| match ip {
+        IpAddr::V4(_) => ip.to_string(),
+        IpAddr::V6(_) => format!(r"\[{ip}]"),
+    });
+    format!(r#"s/"{old}"/"{new}"/g; s/"{old_host}:/"{new_host}:/g"#)
+}
+
 /// Returns whether a call failed because it reached no leader in time.
 fn lacks_leader(status: &Status) -> bool {
     matches!(
@@ -1209,6 +1220,32 @@ mod tests {
         host.pair().await;
         host.sh("rm -r *");
         assert_eq!(host.verdict().await, "missing");
+    }
+
+    #[test]
+    fn engine_that_is_left_on_loopback_gets_the_address_of_its_manager() {
+        let state = |ip: IpAddr| {
+            json!({ "AdvertiseAddr": SocketAddr::new(ip, 2377), "LocalAddr": ip }).to_string()
+        };
+        for addresses in [
+            ["127.0.0.1", "192.0.2.1"],
+            ["::1", "192.0.2.1"],
+            ["127.0.0.1", "fd00::1"],
+        ] {
+            let [old, new] = addresses.map(|ip| ip.parse::<IpAddr>().unwrap());
+            let mut host = Host::new();
+            host.engine.node_addr = old.to_string();
+            let file = host.root.join(SWARM_STATE_FILE);
+            fs::write(&file, state(old)).unwrap();
+            assert_eq!(host.engine.stale_address(&Settings::default(), old), None);
+
+            let stale = host
+                .engine
+                .stale_address(&Settings::default(), new)
+                .unwrap();
+            host.sh(&stale.engine_command().replace(RESTART_ENGINE, "true"));
+            assert_eq!(fs::read_to_string(file).unwrap(), state(new));
+        }
     }
 
     mod integration {

@@ -138,7 +138,7 @@ pub(super) enum Kind {
     /// Critical. A host that a restore has replaced has used its key within the last minute.
     OldHostRunning,
     /// Warning, or a note in a cluster of one node. A manager or its Engine advertises an address
-    /// that the host no longer has.
+    /// that the host no longer has, or only the Engine still advertises a loopback address.
     AddressStale,
     /// Warning. Running tasks share an address, as Docker's manager may leave them.
     AddressConflict,

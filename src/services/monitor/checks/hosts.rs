@@ -165,9 +165,13 @@ pub(super) fn check_stale_address(checks: &mut Checks<'_>, manager: &Manager) {
     };
 
     let name = checks.facts.node_name(&manager.status.node_id);
+    let fault = match stale.ip.parse::<std::net::IpAddr>() {
+        Ok(ip) if ip.is_loopback() => "is a loopback address",
+        _ => "it no longer has",
+    };
     let message = format!(
-        "host {name} advertises {}, which it no longer has, so overlay traffic from other \
-         nodes does not reach it",
+        "host {name} advertises {}, which {fault}, so overlay traffic from other nodes does not \
+         reach it",
         stale.ip
     );
     let fix = match stale.engine_command.clone() {
