@@ -10,6 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit, Signal, kill_process_group};
 
 /// The original `RLIMIT_NOFILE`, if it has been raised.
@@ -60,6 +61,7 @@ pub(crate) fn command(program: &str) -> Command {
     let nofile_limit = ORIGINAL_NOFILE_LIMIT.get().copied();
     let setup = move || {
         close_on_exec_above_stdio()?;
+        reset_oom_score();
         if let Some(limit) = nofile_limit {
             rustix::process::setrlimit(Resource::Nofile, limit)?;
         }
@@ -99,6 +101,15 @@ impl Drop for ProcessGroup {
     }
 }
 
+/// Gives up the protection from the OOM killer that the systemd unit grants the manager. If a
+/// `backup-command` took all memory, the kernel would otherwise kill a database in its place.
+fn reset_oom_score() {
+    if let Ok(file) = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty()) {
+        // The kernel may refuse only to lower a score, and then there is no protection to give up.
+        let _ = rustix::io::write(file, b"0");
+    }
+}
+
 fn close_on_exec_above_stdio() -> io::Result<()> {
     let last = libc::c_uint::MAX;
     let flags = libc::CLOSE_RANGE_CLOEXEC;
@@ -127,8 +138,6 @@ fn close_on_exec_above_stdio() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use rustix::fs::{Mode, OFlags};
-
     use super::*;
 
     fn shell(script: &str) -> String {
@@ -154,6 +163,22 @@ mod tests {
         let _file = rustix::fs::open(dir.path().join("raftlog"), flags, Mode::RUSR).unwrap();
         let listing = shell("ls -l /proc/self/fd/");
         assert!(!listing.contains("raftlog"), "{listing}");
+    }
+
+    #[test]
+    fn oom_score_is_not_inherited() {
+        const FILE: &str = "/proc/self/oom_score_adj";
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
+
+        // A negative score needs a privilege, and in some containers so does 0.
+        let expected = match std::fs::write(FILE, "0") {
+            Ok(()) => "0\n",
+            Err(_) => "1000\n",
+        };
+        std::fs::write(FILE, "1000").unwrap();
+        assert_eq!(shell(&format!("cat {FILE}")), expected);
     }
 
     #[test]

@@ -57,6 +57,9 @@ installation() {
     systemd-analyze verify --man=no swarmd.service swarmd-proxy.service swarmd.socket 2>&1 |
         fails grep .
 
+    step "containers are killed before the manager if memory runs out"
+    assert_output -500 property swarmd OOMScoreAdjust
+
     step "an unpaired manager keeps its services across a restart"
     systemctl start swarmd
     swarmctl service create -d --name idle --replicas 0 busybox >/dev/null
