@@ -26,9 +26,11 @@ pub async fn control_socket(path: &Path) -> anyhow::Result<Channel> {
     if let Err(error) = UnixStream::connect(path).await {
         let remedy = match error.kind() {
             ErrorKind::PermissionDenied => {
-                // Plain sudo drops the user's variables, so a plan would misread the stack file.
-                "use sudo -E, which keeps the variables that a stack file needs; or, to give a \
-                 group such as docker full control, set control-group in swarmd's settings"
+                // sudo drops the user's variables, so a plan would misread the stack file. Its flag
+                // -E is no remedy, because sudo-rs ignores it.
+                "use sudo, and pass on any variables that a stack file needs, as in `sudo env \
+                 TAG=\"$TAG\" swarmctl ...`; or, to give a group such as docker full control, set \
+                 control-group in swarmd's settings"
             }
             _ => "`docker info` and `systemctl status swarmd` show why no manager runs here",
         };

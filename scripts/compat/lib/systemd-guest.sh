@@ -325,7 +325,7 @@ advice() {
     wait_output --partial "swarmctl service explain typo" fails swarmctl doctor
 
     step "a user without access is told how to get it"
-    assert_output --partial "use sudo -E" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
+    assert_output --partial "sudo env" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
 
     step "a corrupt database is named, with the remedy"
     systemctl stop swarmd

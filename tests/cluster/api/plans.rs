@@ -428,5 +428,5 @@ fn user_without_access_is_told_how_to_keep_their_variables() {
     let output = command.env("SWARM_SOCKET", &socket).output().unwrap();
 
     assert_contains(&output_text(&output), "set control-group");
-    assert_contains(&output_text(&output), "sudo -E");
+    assert_contains(&output_text(&output), "sudo env");
 }
