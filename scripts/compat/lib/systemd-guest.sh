@@ -365,6 +365,41 @@ migration() {
     [ "$(fails swarmctl doctor | grep -cE 'WARNING|CRITICAL')" = 1 ]
 }
 
+other_dockers() {
+    install
+    step "a snap is named, although the plan finds no manager"
+    printf '[Service]\nExecStart=true\n[Install]\nWantedBy=default.target\n' \
+        >/etc/systemd/system/snap.docker.dockerd.service
+    systemctl --quiet enable snap.docker.dockerd
+    assert_output --partial "installed as a snap" fails swarmctl migrate plan
+    assert_output --partial "installed as a snap" fails swarmd-pair enable
+    systemctl --quiet disable snap.docker.dockerd
+
+    step "bad settings block the plan"
+    docker swarm init >/dev/null
+    echo "$typo" >$config
+    assert_output --partial 'did you mean "backup-dir"' fails swarmctl migrate plan
+    : >$config
+
+    step "so does a socket in daemon.json"
+    mkdir -p /etc/docker /etc/systemd/system/docker.service.d
+    printf '[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd\n' >/etc/systemd/system/docker.service.d/hosts.conf
+    printf '{"tls": false, "hosts": [\n"tcp://127.0.0.1:2375",\n"unix:///var/run/docker.sock"\n]}\n' \
+        >/etc/docker/daemon.json
+    systemctl daemon-reload
+    systemctl restart docker
+    wait_output --partial "Blocker: the pairing would fail" fails swarmctl migrate plan
+    fails swarmctl migrate --yes --force &>/tmp/plan
+
+    step "the advice works, and a TCP listener in that file is still noticed"
+    sed -i 's|unix:///var/run/docker.sock|fd://|' /etc/docker/daemon.json
+    follows 'in "hosts" of /etc/docker/daemon.json' cat /tmp/plan
+    assert_output --partial "TCP listener" fails swarmd-pair enable
+    swarmctl migrate --yes --force >/dev/null
+    systemctl restart docker
+    create web
+}
+
 old_pair() {
     step "an upgrade adds the proxy to a pair whose manager serves the socket itself"
     install

@@ -44,7 +44,7 @@ pub struct Finding {
     pub severity: Severity,
     problem: &'static str,
     objects: Vec<String>,
-    remedy: &'static str,
+    remedy: String,
 }
 
 impl fmt::Display for Finding {
@@ -90,6 +90,8 @@ pub struct Inventory {
     pub taken_addr: Option<String>,
     /// The addresses of managers to which this host cannot connect, with the errors.
     pub closed_addrs: Vec<String>,
+    /// The error with which the pairing of this host would fail.
+    pub pairing_obstacle: Option<String>,
 }
 
 impl Inventory {
@@ -130,7 +132,7 @@ impl Findings {
         severity: Severity,
         problem: &'static str,
         objects: impl IntoIterator<Item = String>,
-        remedy: &'static str,
+        remedy: &str,
     ) {
         let objects = Vec::from_iter(objects);
         if !objects.is_empty() {
@@ -138,7 +140,7 @@ impl Findings {
                 severity,
                 problem,
                 objects,
-                remedy,
+                remedy: remedy.to_owned(),
             });
         }
     }
@@ -201,6 +203,11 @@ pub fn check_engines_allowed(state: &State, severity: Severity) -> Vec<Finding> 
 }
 
 fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    if let Some(obstacle) = &inventory.pairing_obstacle {
+        let host = ["this host".to_owned()];
+        findings.add(Severity::Blocker, "the pairing would fail on", host, obstacle);
+    }
+
     // Each `add` reports a finding only if its list of subjects is not empty.
     findings.add(
         Severity::Blocker,

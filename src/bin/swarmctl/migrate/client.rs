@@ -32,6 +32,7 @@ use tonic::{Code, Request};
 
 use super::checks::{Inventory, mounts_socket};
 use super::drivers::DriverUse;
+use super::host::pairing_obstacle;
 use super::plan::{PIN_LABEL, SocketUsers};
 use super::steps::{Direction, State, Step};
 use crate::context::RESPONSE_BYTES_MAX;
@@ -236,7 +237,12 @@ impl Client {
         };
 
         match direction {
-            Direction::ToSwarmd => inventory.unknown_fields = self.unknown_fields().await?,
+            Direction::ToSwarmd => {
+                inventory.unknown_fields = self.unknown_fields().await?;
+                if !self.is_swarmd {
+                    inventory.pairing_obstacle = pairing_obstacle().await;
+                }
+            }
             Direction::ToEngines => {
                 inventory.removed_nodes = self.removed_nodes().await?;
                 inventory.logins = self.logins().await?;

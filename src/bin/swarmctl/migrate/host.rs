@@ -35,6 +35,7 @@ pub const STATE_DIR: &str = "/var/lib/swarmd";
 const LOCK_FILE: &str = "/run/swarmctl-migrate.lock";
 /// Names the address that was added to the loopback interface. A reboot removes both.
 const ALIAS_FILE: &str = "/run/swarmctl-migrate.address";
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The exclusive right to change this host.
@@ -51,7 +52,7 @@ impl Host {
             "cannot migrate: this needs root; use sudo"
         );
         ensure!(
-            Path::new("/run/systemd/system").is_dir(),
+            has_systemd(),
             "cannot migrate: this host does not run systemd; see \"Without systemd\" in \
              docs/reference/migration.md"
         );
@@ -249,6 +250,31 @@ pub async fn nat_address() -> Option<IpAddr> {
     let needs_alias =
         listen.ip().is_unspecified() && !is_local && connect(advertise).await.is_err();
     needs_alias.then_some(advertise.ip())
+}
+
+/// Returns the reason for which `swarmd-pair enable` would refuse this host, with its remedy.
+/// Returns `None` on a host without systemd or the package, which is paired by hand.
+pub async fn pairing_obstacle() -> Option<String> {
+    if !has_systemd() || !rustix::process::geteuid().is_root() {
+        return None;
+    }
+
+    let mut command = Command::new("swarmd-pair");
+    command.arg("check").stdin(Stdio::null()).kill_on_drop(true);
+    match tokio::time::timeout(CHECK_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => None,
+        Ok(Ok(output)) => {
+            let error = String::from_utf8_lossy(&output.stderr);
+            Some(error.trim().trim_start_matches("Error: ").to_owned())
+        }
+        Ok(Err(error)) if error.kind() == ErrorKind::NotFound => None,
+        Ok(Err(error)) => Some(format!("cannot run swarmd-pair: {error}")),
+        Err(_) => Some("swarmd-pair has not finished its checks".to_owned()),
+    }
+}
+
+fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
 }
 
 /// Checks that this host can open a TCP connection to `addr`.

@@ -93,6 +93,16 @@ struct RunArgs {
 }
 
 pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<()> {
+    // A Docker that cannot be paired, such as a snap, may have its control socket elsewhere. Then
+    // there is no plan in which to show that blocker.
+    if !socket.exists()
+        && !args.engine_control_socket.exists()
+        && !args.switch.revert
+        && let Some(obstacle) = host::pairing_obstacle().await
+    {
+        bail!(obstacle);
+    }
+
     let Some(command) = &args.command else {
         return switch::run(socket, &args.engine_control_socket, &args.switch).await;
     };

@@ -45,7 +45,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct SwitchArgs {
     /// Go back to Docker Engine managers
     #[arg(long)]
-    revert: bool,
+    pub revert: bool,
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
