@@ -205,7 +205,12 @@ pub fn check_engines_allowed(state: &State, severity: Severity) -> Vec<Finding> 
 fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory) {
     if let Some(obstacle) = &inventory.pairing_obstacle {
         let host = ["this host".to_owned()];
-        findings.add(Severity::Blocker, "the pairing would fail on", host, obstacle);
+        findings.add(
+            Severity::Blocker,
+            "the pairing would fail on",
+            host,
+            obstacle,
+        );
     }
 
     // Each `add` reports a finding only if its list of subjects is not empty.
