@@ -57,6 +57,9 @@ installation() {
     systemd-analyze verify --man=no swarmd.service swarmd-proxy.service swarmd.socket 2>&1 |
         fails grep .
 
+    step "containers are killed before the manager if memory runs out"
+    assert_output -500 property swarmd OOMScoreAdjust
+
     step "an unpaired manager keeps its services across a restart"
     systemctl start swarmd
     swarmctl service create -d --name idle --replicas 0 busybox >/dev/null
@@ -322,7 +325,7 @@ advice() {
     wait_output --partial "swarmctl service explain typo" fails swarmctl doctor
 
     step "a user without access is told how to get it"
-    assert_output --partial "use sudo -E" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
+    assert_output --partial "sudo env" fails setpriv --reuid nobody --regid nogroup --clear-groups swarmctl doctor
 
     step "a corrupt database is named, with the remedy"
     systemctl stop swarmd
@@ -360,6 +363,41 @@ migration() {
     wait_output --partial "2 of 2 reachable" swarmctl cluster status
     wait_output --partial "plugins of its Engine: allow" fails swarmctl doctor
     [ "$(fails swarmctl doctor | grep -cE 'WARNING|CRITICAL')" = 1 ]
+}
+
+other_dockers() {
+    install
+    step "a snap is named, although the plan finds no manager"
+    printf '[Service]\nExecStart=true\n[Install]\nWantedBy=default.target\n' \
+        >/etc/systemd/system/snap.docker.dockerd.service
+    systemctl --quiet enable snap.docker.dockerd
+    assert_output --partial "installed as a snap" fails swarmctl migrate plan
+    assert_output --partial "installed as a snap" fails swarmd-pair enable
+    systemctl --quiet disable snap.docker.dockerd
+
+    step "bad settings block the plan"
+    docker swarm init >/dev/null
+    echo "$typo" >$config
+    assert_output --partial 'did you mean "backup-dir"' fails swarmctl migrate plan
+    : >$config
+
+    step "so does a socket in daemon.json"
+    mkdir -p /etc/docker /etc/systemd/system/docker.service.d
+    printf '[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd\n' >/etc/systemd/system/docker.service.d/hosts.conf
+    printf '{"tls": false, "hosts": [\n"tcp://127.0.0.1:2375",\n"unix:///var/run/docker.sock"\n]}\n' \
+        >/etc/docker/daemon.json
+    systemctl daemon-reload
+    systemctl restart docker
+    wait_output --partial "Blocker: the pairing would fail" fails swarmctl migrate plan
+    fails swarmctl migrate --yes --force &>/tmp/plan
+
+    step "the advice works, and a TCP listener in that file is still noticed"
+    sed -i 's|unix:///var/run/docker.sock|fd://|' /etc/docker/daemon.json
+    follows 'in "hosts" of /etc/docker/daemon.json' cat /tmp/plan
+    assert_output --partial "TCP listener" fails swarmd-pair enable
+    swarmctl migrate --yes --force >/dev/null
+    systemctl restart docker
+    create web
 }
 
 old_pair() {
