@@ -5,12 +5,10 @@
 //! * one Rust file per protobuf package, with gRPC clients and servers;
 //! * `descriptors.bin`, the compiled descriptors, for JSON output and the wire tests;
 //! * `getters.rs`, accessors for the sub-messages of SwarmKit's messages;
-//! * `method_auth.rs`, the RPC authorization table, from `proto/swarmkit-wire.json`.
+//! * `methods.rs`, the list of the RPCs that a manager serves. Their rules are in `api::roles`.
 
 mod rocksdb;
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -20,8 +18,8 @@ use protox::prost_reflect::DescriptorPool;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 const PROTO_DIR: &str = "proto";
-/// A description of SwarmKit's messages and RPCs, with the roles that may call each RPC.
-const WIRE_SCHEMA: &str = "proto/swarmkit-wire.json";
+/// The packages whose services a manager serves: SwarmKit's, and our extensions.
+const SERVED_PACKAGES: [&str; 2] = ["docker.swarmkit.v1", "swarmmanager.v1"];
 
 /// Rust path by which other generated packages refer to `raftpb`.
 const RAFTPB_PATH: &str = "crate::api::raftpb";
@@ -50,7 +48,7 @@ fn main() {
 
     write_descriptors(&out_dir, &descriptors);
     write_getters(&out_dir, &compiler.descriptor_pool());
-    write_method_auth(&out_dir, &descriptors);
+    write_methods(&out_dir, &compiler.descriptor_pool());
 
     descriptors.file.iter_mut().for_each(clear_deprecated);
     // Extern types are referenced but not generated, so two passes are needed: first the swarm
@@ -185,127 +183,20 @@ fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescripto
     }
 }
 
-/// The protobuf package of this project's own RPCs, which SwarmKit lacks. They all require the
-/// manager role.
-const EXTENSION_PACKAGE: &str = "swarmmanager.v1";
-
-/// gRPC services whose calls a follower forwards to the leader if they arrive on the remote port.
-const FORWARDED_REMOTE: [&str; 6] = [
-    "CA",
-    "NodeCA",
-    "Dispatcher",
-    "RaftMembership",
-    "ResourceAllocator",
-    "LogBroker",
-];
-
-/// The same for calls that arrive on the control socket.
-const FORWARDED_LOCAL: [&str; 7] = [
-    "CA",
-    "NodeCA",
-    "Dispatcher",
-    "Control",
-    "Logs",
-    "ResourceAllocator",
-    "LogBroker",
-];
-
-/// The same for services of our extension package, on either listener.
-const FORWARDED_EXTENSIONS: [&str; 7] = [
-    "History",
-    "RootKey",
-    "Orchestration",
-    "JoinTokens",
-    "Nodes",
-    "Registries",
-    "Restore",
-];
-
-/// The methods of our extension package that workers may call too.
-const WORKER_EXTENSIONS: [&str; 1] = ["WithdrawNode"];
-
-/// One row of the authorization table. `api::roles::MethodAuth` describes the fields.
-#[derive(Default)]
-struct Method {
-    roles: Vec<&'static str>,
-    insecure: bool,
-    forward_remote: bool,
-    forward_local: bool,
-    client_stream: bool,
-    server_stream: bool,
-}
-
-/// Writes the authorization table, sorted by path for binary search.
-fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
-    let schema = fs::read_to_string(WIRE_SCHEMA).expect("readable wire schema");
-    let schema: serde_json::Value = serde_json::from_str(&schema).expect("wire schema is JSON");
-    let mut methods: BTreeMap<String, Method> = BTreeMap::new();
-    for (package, content) in schema["packages"].as_object().expect("packages") {
-        for (service, rpcs) in content["services"].as_object().expect("services") {
-            for (rpc, definition) in rpcs.as_object().expect("rpcs") {
-                let roles = definition["roles"].as_array().expect("roles").iter();
-                let roles = roles.map(|role| role_variant(role.as_str().expect("role")));
-                let flag = |name: &str| definition[name].as_bool().expect("boolean");
-                let method = Method {
-                    roles: roles.collect(),
-                    insecure: flag("insecure"),
-                    forward_remote: FORWARDED_REMOTE.contains(&service.as_str()),
-                    forward_local: FORWARDED_LOCAL.contains(&service.as_str()),
-                    client_stream: flag("client_stream"),
-                    server_stream: flag("server_stream"),
-                };
-                methods.insert(format!("/{package}.{service}/{rpc}"), method);
-            }
-        }
-    }
-    let extension_files = descriptors
-        .file
-        .iter()
-        .filter(|file| file.package() == EXTENSION_PACKAGE);
-    for service in extension_files.flat_map(|file| &file.service) {
-        for rpc in &service.method {
-            let path = format!("/{EXTENSION_PACKAGE}.{}/{}", service.name(), rpc.name());
-            let is_forwarded = FORWARDED_EXTENSIONS.contains(&service.name());
-            let mut roles = vec!["Role::Manager"];
-            if WORKER_EXTENSIONS.contains(&rpc.name()) {
-                roles.push("Role::Worker");
-            }
-            let method = Method {
-                roles,
-                forward_remote: is_forwarded,
-                forward_local: is_forwarded,
-                client_stream: rpc.client_streaming(),
-                server_stream: rpc.server_streaming(),
-                ..Method::default()
-            };
-            methods.insert(path, method);
+/// Writes an array with the path of each RPC, and whether its request and its response are streams.
+/// It is sorted by path, for binary search.
+fn write_methods(out_dir: &Path, pool: &DescriptorPool) {
+    let served = pool
+        .services()
+        .filter(|service| SERVED_PACKAGES.contains(&service.package_name()));
+    let mut methods = Vec::new();
+    for service in served {
+        for rpc in service.methods() {
+            let path = format!("/{}/{}", service.full_name(), rpc.name());
+            methods.push((path, rpc.is_client_streaming(), rpc.is_server_streaming()));
         }
     }
 
-    let mut code = format!("static METHODS: [MethodAuth; {}] = [\n", methods.len());
-    for (path, method) in &methods {
-        let roles = method.roles.join(", ");
-        writeln!(
-            code,
-            "    MethodAuth {{ path: {path:?}, roles: &[{roles}], insecure: {}, \
-             forward_remote: {}, forward_local: {}, client_stream: {}, server_stream: {} }},",
-            method.insecure,
-            method.forward_remote,
-            method.forward_local,
-            method.client_stream,
-            method.server_stream,
-        )
-        .expect("writing to a string");
-    }
-    code.push_str("];\n");
-    fs::write(out_dir.join("method_auth.rs"), code).expect("writable OUT_DIR");
-}
-
-/// Returns the `api::roles::Role` variant for a certificate's organizational unit.
-fn role_variant(unit: &str) -> &'static str {
-    match unit {
-        "swarm-worker" => "Role::Worker",
-        "swarm-manager" => "Role::Manager",
-        other => panic!("unknown role {other} in {WIRE_SCHEMA}"),
-    }
+    methods.sort();
+    fs::write(out_dir.join("methods.rs"), format!("{methods:?}")).expect("writable OUT_DIR");
 }

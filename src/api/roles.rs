@@ -1,10 +1,47 @@
 //! The roles, forwarding rules and limits of all RPCs.
 //!
-//! The build script generates the table from SwarmKit's schema in `proto/swarmkit-wire.json`
-//! and from our extension services. The `identity` module authenticates callers and enforces the
-//! table. The gRPC server enforces the limits. A method that lacks either entry is unreachable.
+//! A method is for managers only, and is served by the manager that receives it, unless a list in
+//! this file says otherwise. An entry names a method, as in `Nodes/WithdrawNode`, or a whole service.
+//! The `wire` tests compare the roles with SwarmKit's.
+//!
+//! The `identity` module authenticates callers and enforces the roles. The gRPC server forwards
+//! calls and enforces the limits. A method without limits is unreachable.
 
+use std::sync::LazyLock;
 use std::time::Duration;
+
+/// The methods that need no certificate, because a node calls them to get its first one.
+const OPEN: &[&str] = &["CA/GetRootCACertificate", "NodeCA"];
+
+/// The methods that workers may call too.
+const FOR_WORKERS: &[&str] = &[
+    "Dispatcher",
+    "LogBroker",
+    "Nodes/WithdrawNode",
+    "ResourceAllocator",
+];
+
+/// The calls that a follower forwards to the leader, whichever listener they arrive on.
+const FORWARDED: &[&str] = &[
+    "CA",
+    "Dispatcher",
+    "History",
+    "JoinTokens",
+    "LogBroker",
+    "NodeCA",
+    "Nodes",
+    "Orchestration",
+    "Registries",
+    "ResourceAllocator",
+    "Restore",
+    "RootKey",
+];
+
+/// The calls that are forwarded only from the remote port.
+const FORWARDED_REMOTE: &[&str] = &["RaftMembership"];
+
+/// The calls that are forwarded only from the control socket.
+const FORWARDED_LOCAL: &[&str] = &["Control", "Logs"];
 
 /// A node's role, carried in the organizational unit (OU) of its certificate subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -54,6 +91,28 @@ pub struct MethodAuth {
 }
 
 impl MethodAuth {
+    fn new(path: &'static str, client_stream: bool, server_stream: bool) -> MethodAuth {
+        let insecure = is_listed(path, OPEN);
+        let roles: &[Role] = if insecure {
+            &[]
+        } else if is_listed(path, FOR_WORKERS) {
+            &[Role::Worker, Role::Manager]
+        } else {
+            &[Role::Manager]
+        };
+
+        let is_forwarded = is_listed(path, FORWARDED);
+        MethodAuth {
+            path,
+            roles,
+            insecure,
+            forward_remote: is_forwarded || is_listed(path, FORWARDED_REMOTE),
+            forward_local: is_forwarded || is_listed(path, FORWARDED_LOCAL),
+            client_stream,
+            server_stream,
+        }
+    }
+
     /// Returns true if the caller may use the method. `None` is an unauthenticated caller.
     pub fn allows(&self, caller: Option<Role>) -> bool {
         self.insecure || caller.is_some_and(|role| self.roles.contains(&role))
@@ -66,6 +125,13 @@ impl MethodAuth {
         let entry = find(name).or_else(|| find(name.split('/').next()?))?;
         Some(entry.1)
     }
+}
+
+/// Returns true if `list` names the method at `path`, or its service.
+fn is_listed(path: &str, list: &[&str]) -> bool {
+    let method = path.rsplit('.').next().unwrap_or_default();
+    let service = method.split('/').next().unwrap_or_default();
+    list.contains(&method) || list.contains(&service)
 }
 
 /// The limits of one gRPC method. Managers are subject only to `bytes` and `items`.
@@ -145,7 +211,16 @@ const LIMITS: &[(&str, Limits)] = &[
     ("Watch", MANAGERS),
 ];
 
-include!(concat!(env!("OUT_DIR"), "/method_auth.rs"));
+/// The rules of the methods that the build script has found in `proto/`, ordered by path.
+static METHODS: LazyLock<Vec<MethodAuth>> = LazyLock::new(|| {
+    let declared = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+    declared
+        .into_iter()
+        .map(|(path, client_stream, server_stream)| {
+            MethodAuth::new(path, client_stream, server_stream)
+        })
+        .collect()
+});
 
 /// Returns all rules, ordered by path.
 pub fn all() -> &'static [MethodAuth] {

@@ -1,6 +1,6 @@
 //! The tower layer that authenticates and authorizes every request.
 //!
-//! Per-method rules come from the generated table in [`crate::api::roles`]. Error texts and the
+//! Per-method rules come from the table in [`crate::api::roles`]. Error texts and the
 //! order of checks match SwarmKit, because clients depend on them. An authorized request carries a
 //! [`Caller`] extension. Control socket requests act as the local node and are always allowed.
 //! Methods missing from the table are unreachable over the network. *Open* methods, which the table

@@ -19,7 +19,7 @@ enum Access {
     Managers,
 }
 
-/// Restates SwarmKit's access rules independently of the generated table.
+/// Restates SwarmKit's access rules independently of `api::roles`.
 fn access_of(path: &str) -> Access {
     let path = path.trim_start_matches("/docker.swarmkit.v1.");
     match path.split('/').next() {
