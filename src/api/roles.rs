@@ -43,6 +43,9 @@ const FORWARDED_REMOTE: &[&str] = &["RaftMembership"];
 /// The calls that are forwarded only from the control socket.
 const FORWARDED_LOCAL: &[&str] = &["Control", "Logs"];
 
+/// The services that carry raft messages.
+const RAFT_TRANSPORT: &[&str] = &["Peer", "Raft"];
+
 /// A node's role, carried in the organizational unit (OU) of its certificate subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Role {
@@ -116,6 +119,11 @@ impl MethodAuth {
     /// Returns true if the caller may use the method. `None` is an unauthenticated caller.
     pub fn allows(&self, caller: Option<Role>) -> bool {
         self.insecure || caller.is_some_and(|role| self.roles.contains(&role))
+    }
+
+    /// Returns true if the method's service carries raft messages.
+    pub(crate) fn is_raft_transport(&self) -> bool {
+        is_listed(self.path, RAFT_TRANSPORT)
     }
 
     /// Returns the method's entry in [`LIMITS`], or else that of its service.

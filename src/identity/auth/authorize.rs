@@ -8,17 +8,17 @@
 //!
 //! A manager may forward another node's request and describe the original caller in metadata. Only
 //! managers are trusted to do so. Removed nodes are denied whether they call directly or through a
-//! manager. Open methods treat them as anonymous.
+//! manager. Open methods treat them as anonymous. Calls that they began earlier end; see `recheck`.
 //!
 //! A certificate's subject names the node: the common name (CN) is the node ID, the organization
 //! (O) is the cluster ID, and an organizational unit (OU) is the role.
 
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::future::Either;
+use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -27,6 +27,7 @@ use tower::Service;
 use super::audit::Audit;
 use super::epoch::{self, METADATA_EPOCH};
 use super::forwarded::{self, Forwarded};
+use super::recheck::{self, Recheck};
 use crate::api::roles::{self, MethodAuth, Role};
 use crate::api::types::NodeRole;
 use crate::identity::tls::SecurityConfig;
@@ -88,22 +89,46 @@ impl Authorizer {
         connection: &Connection,
         headers: &HeaderMap,
     ) -> Result<Caller, Status> {
-        let mut status = match self.authorize(path, connection, headers) {
+        let status = match self.authorize(path, connection, headers) {
             Err(status) if status.code() == Code::PermissionDenied => status,
             result => return result,
         };
 
-        // A removed node needs the epoch to tell its own cluster from the other side of a split
-        // brain.
+        let reason = status.message();
+        self.audit.log_denied(path, connection, headers, reason);
+        Err(self.with_epoch_if_removal(status))
+    }
+
+    /// Adds the epoch to the denial of a removed node, which needs it to tell its own cluster from
+    /// the other side of a split brain.
+    fn with_epoch_if_removal(&self, mut status: Status) -> Status {
         if is_removal(&status) {
             status
                 .metadata_mut()
                 .insert(METADATA_EPOCH, self.epoch.into());
         }
+        status
+    }
 
-        let reason = status.message();
-        self.audit.log_denied(path, connection, headers, reason);
-        Err(status)
+    /// Returns the check that an authorized call must keep passing: neither its caller nor the
+    /// manager that forwards it has been removed. Returns `None` if the call needs no such check.
+    fn recheck_for(self: &Arc<Self>, method: &MethodAuth, caller: &Caller) -> Option<Recheck> {
+        // Raft checks the sender of each message itself, and must not wait for reads of the store.
+        if caller.local || caller.role.is_none() || method.is_raft_transport() {
+            return None;
+        }
+
+        let authorizer = Arc::clone(self);
+        let mut node_ids = vec![caller.node_id.clone()];
+        node_ids.extend(caller.forwarded_by.clone());
+        Some(Arc::new(move || {
+            for node_id in &node_ids {
+                if (authorizer.is_removed)(node_id)? {
+                    return Err(authorizer.with_epoch_if_removal(removed_error(node_id)));
+                }
+            }
+            Ok(())
+        }))
     }
 
     /// Identifies the caller of the gRPC method `path`. Fails with `PERMISSION_DENIED` if it lacks
@@ -331,19 +356,21 @@ pub(crate) struct Authorized<S> {
     pub(crate) inner: S,
 }
 
-impl<S, B> Service<Request<B>> for Authorized<S>
+impl<S> Service<Request<Body>> for Authorized<S>
 where
-    S: Service<Request<B>, Response = Response<Body>>,
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+    type Future = BoxFuture<'static, Result<Response<Body>, S::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
         let result = match request.extensions().get::<Connection>() {
             Some(connection) => {
@@ -352,17 +379,28 @@ where
             }
             None => Err(Status::permission_denied("request is not using TLS")),
         };
-
-        match result {
-            Ok(caller) => {
-                request.extensions_mut().insert(caller);
-                Either::Left(self.inner.call(request))
-            }
+        let caller = match result {
+            Ok(caller) => caller,
             Err(status) => {
                 tracing::debug!(path, code = ?status.code(), "{}", status.message());
-                Either::Right(ready(Ok(status.into_http())))
+                return Box::pin(ready(Ok(status.into_http())));
             }
-        }
+        };
+
+        let method = roles::lookup(path);
+        let check = method.and_then(|method| self.authorizer.recheck_for(method, &caller));
+        request.extensions_mut().insert(caller);
+        let (Some(method), Some(check)) = (method, check) else {
+            return Box::pin(self.inner.call(request));
+        };
+
+        // The caller may be removed while the call is open.
+        let request = request.map(|body| recheck::request(body, check.clone()));
+        let response = self.inner.call(request);
+        Box::pin(async move {
+            let response = response.await?;
+            Ok(response.map(|body| recheck::response(body, method, check)))
+        })
     }
 }
 
@@ -393,8 +431,16 @@ impl Caller {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+    use std::sync::OnceLock;
+    use std::time::Duration;
 
+    use bytes::Bytes;
     use http::HeaderValue;
+    use http_body::Frame;
+    use http_body_util::{BodyExt as _, StreamBody};
+    use tokio::sync::mpsc;
+    use tokio_stream::wrappers::UnboundedReceiverStream;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -403,6 +449,7 @@ mod tests {
 
     const SESSION: &str = "/docker.swarmkit.v1.Dispatcher/Session";
     const LIST_NODES: &str = "/docker.swarmkit.v1.Control/ListNodes";
+    const WATCH: &str = "/docker.swarmkit.v1.Watch/Watch";
     const ISSUE: &str = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
     const ADDRESS: &str = "192.0.2.9:4000";
 
@@ -712,5 +759,135 @@ mod tests {
             let result = authorizer.authorize(path, &unreadable, &HeaderMap::new());
             assert_eq!(result.unwrap_err().code(), Code::Unavailable);
         }
+    }
+
+    /// One direction of an open call: what is sent, and what comes out of the authorization layer.
+    struct Pipe {
+        sender: mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>,
+        body: Body,
+    }
+
+    impl Pipe {
+        fn new() -> Pipe {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            let body = Body::new(StreamBody::new(UnboundedReceiverStream::new(receiver)));
+            Pipe { sender, body }
+        }
+
+        /// Sends a frame, and returns the status code that arrives instead, if any.
+        async fn pass(&mut self) -> Result<(), Code> {
+            self.sender.send(Ok(Frame::data("key".into()))).unwrap();
+            receive(&mut self.body).await
+        }
+    }
+
+    async fn receive(body: &mut Body) -> Result<(), Code> {
+        let frame = body
+            .frame()
+            .await
+            .unwrap()
+            .map_err(|status| status.code())?;
+        match frame.trailers_ref() {
+            Some(trailers) => Err(Status::from_header_map(trailers).unwrap().code()),
+            None => Ok(()),
+        }
+    }
+
+    /// A call that the node `manager` forwards for the node `origin`.
+    struct OpenCall {
+        request: Pipe,
+        response: Pipe,
+        removed: Arc<OnceLock<String>>,
+    }
+
+    impl OpenCall {
+        async fn start(path: &str) -> OpenCall {
+            let fixture = Fixture::new();
+            let removed = Arc::new(OnceLock::<String>::new());
+            let shared = removed.clone();
+            let is_removed = move |node_id: &str| Ok(shared.get().is_some_and(|id| id == node_id));
+            let security = fixture.authorizer.security.clone();
+            let authorizer = Arc::new(Authorizer::new(security, is_removed));
+
+            let mut request = Pipe::new();
+            let mut response = Pipe::new();
+            let mut sent = Request::post(path)
+                .body(std::mem::take(&mut request.body))
+                .unwrap();
+            *sent.headers_mut() = fixture.forwarded_headers("origin", "swarm-manager");
+            sent.extensions_mut().insert(fixture.manager());
+
+            let inner = tower::service_fn(|received: Request<Body>| {
+                request.body = received.into_body();
+                let body = std::mem::take(&mut response.body);
+                ready(Ok::<_, Infallible>(Response::new(body)))
+            });
+            let Ok(answer) = Authorized { authorizer, inner }.call(sent).await;
+            response.body = answer.into_body();
+            OpenCall {
+                request,
+                response,
+                removed,
+            }
+        }
+
+        fn remove(&self, node_id: &str) {
+            self.removed.set(node_id.to_owned()).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn open_stream_ends_when_its_caller_or_forwarder_is_removed() {
+        let streams = roles::all()
+            .iter()
+            .filter(|method| method.server_stream && !method.is_raft_transport());
+        for MethodAuth { path, .. } in streams {
+            for (removed, expected) in [
+                ("origin", Err(Code::PermissionDenied)),
+                ("manager", Err(Code::PermissionDenied)),
+                ("bystander", Ok(())),
+            ] {
+                let mut call = OpenCall::start(path).await;
+                assert_eq!(call.request.pass().await, Ok(()), "{path}");
+                assert_eq!(call.response.pass().await, Ok(()), "{path}");
+
+                call.remove(removed);
+                assert_eq!(call.request.pass().await, expected, "{path} {removed}");
+                assert_eq!(call.response.pass().await, expected, "{path} {removed}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_watch_of_a_removed_manager_ends() {
+        let mut call = OpenCall::start(WATCH).await;
+        let minute = Duration::from_secs(60);
+        let next = tokio::time::timeout(minute, receive(&mut call.response.body)).await;
+        assert!(next.is_err(), "{next:?}");
+
+        call.remove("origin");
+        let next = tokio::time::timeout(minute, receive(&mut call.response.body)).await;
+        assert_eq!(next, Ok(Err(Code::PermissionDenied)));
+        assert!(call.response.sender.is_closed());
+    }
+
+    #[tokio::test]
+    async fn request_that_is_finished_after_the_removal_is_denied() {
+        let mut call = OpenCall::start("/docker.swarmkit.v1.CA/GetUnlockKey").await;
+        assert_eq!(call.request.pass().await, Ok(()));
+
+        call.remove("origin");
+        drop(call.request.sender);
+        assert_eq!(
+            receive(&mut call.request.body).await,
+            Err(Code::PermissionDenied)
+        );
+    }
+
+    #[tokio::test]
+    async fn node_that_removes_itself_gets_the_answer() {
+        let mut call = OpenCall::start("/swarmmanager.v1.Nodes/WithdrawNode").await;
+        call.remove("origin");
+        assert_eq!(call.response.pass().await, Ok(()));
     }
 }

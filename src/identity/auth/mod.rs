@@ -5,3 +5,4 @@ pub(crate) mod audit;
 pub(crate) mod authorize;
 pub(crate) mod epoch;
 pub(crate) mod forwarded;
+mod recheck;

@@ -18,6 +18,7 @@ use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::dispatcher_client::DispatcherClient;
 use swarm_manager::api::types::node_ca_client::NodeCaClient;
+use swarm_manager::api::types::watch_client::WatchClient;
 use swarm_manager::api::types::*;
 use swarm_manager::identity::pki::issue::signing_request;
 use swarm_manager::identity::pki::private_key::PrivateKey;
@@ -355,11 +356,27 @@ async fn removed_node_is_denied() {
     for channel in channels.clone() {
         assert_ne!(heartbeat(channel).await, Code::PermissionDenied);
     }
+
+    // The cluster object holds the keys. The first message only says that the watch is established.
+    let request = WatchRequest {
+        entries: vec![watch_request::WatchEntry {
+            kind: "cluster".into(),
+            action: WatchActionKind::WatchActionUpdate as i32,
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let watch = WatchClient::new(channels[1].clone()).watch(request).await;
+    let mut watch = watch.expect("open a watch").into_inner();
+    watch.message().await.expect("the watch is established");
+
     manager.node.ctl(&["node", "rm", "--force", &node_id]);
     // The removal causes this write within seconds, and the next one only after a minute.
     manager.node.wait_line("rotated network keys");
     manager.wait_idle().await;
     let reason = format!("Permission denied: node {node_id} was removed from swarm");
+    assert_denied(watch.message().await.map(drop), &reason, "an open watch");
+
     let text = denial_message(&reason);
     for channel in channels {
         // Existing connections are denied. The next loop checks new ones.
