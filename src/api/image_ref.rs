@@ -103,6 +103,21 @@ impl ImageRef {
         Ok(reference)
     }
 
+    /// Returns the [`canonical_domain`] of the registry from which every Engine pulls this image, or
+    /// `None` if Engines may disagree. Only that registry's credentials may go with the image.
+    ///
+    /// Engine 20.10 drops the default registry from a name, and then parses the name again. It thus
+    /// pulls `docker.io/example.com/app` from `example.com`. The default registry has no namespace
+    /// that looks like a host, so no real image is affected.
+    pub(crate) fn registry(&self) -> Option<String> {
+        let registry = canonical_domain(&self.domain);
+        let mut namespaces = self.path.rsplit('/').skip(1);
+        if registry == DEFAULT_DOMAIN && namespaces.any(is_registry_name) {
+            return None;
+        }
+        Some(registry)
+    }
+
     fn validate(&self) -> Result<(), ImageRefError> {
         if !DOMAIN.is_match(&self.domain) {
             return Err(ImageRefError::Domain);
@@ -161,20 +176,18 @@ pub(crate) fn parse_domain(text: &str) -> Option<String> {
     (reference.path == PATH && is_port_valid).then(|| canonical_domain(&reference.domain))
 }
 
-/// Splits off the registry, which is `None` if it is absent or the default. The part before the
-/// first slash is a registry if it is `localhost` or has a dot, a colon or an upper-case letter.
+/// Splits off the registry, which is `None` if it is absent or the default.
 fn split_domain(text: &str) -> (Option<&str>, &str) {
     match text.split_once('/') {
         Some((LEGACY_DEFAULT_DOMAIN | DEFAULT_DOMAIN, rest)) => (None, rest),
-        Some((left, rest))
-            if left.contains(['.', ':'])
-                || left == "localhost"
-                || left.chars().any(char::is_uppercase) =>
-        {
-            (Some(left), rest)
-        }
+        Some((left, rest)) if is_registry_name(left) => (Some(left), rest),
         _ => (None, text),
     }
+}
+
+/// Returns true if `part` names a registry when it stands before the first slash of an image.
+fn is_registry_name(part: &str) -> bool {
+    part.contains(['.', ':']) || part == "localhost" || part.chars().any(char::is_uppercase)
 }
 
 fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
@@ -200,6 +213,27 @@ mod tests {
             ("example.com:5000/app", "example.com:5000"),
         ] {
             assert_eq!(registry_host(&ImageRef::parse(image).unwrap().domain), host);
+        }
+    }
+
+    #[test]
+    fn host_behind_the_default_registry_makes_the_registry_unknown() {
+        for (image, expected) in [
+            ("app", Some("docker.io")),
+            ("docker.io/my.app:1.0", Some("docker.io")),
+            ("docker.io/team/my.app", Some("docker.io")),
+            ("example.com/docker.io/team/app", Some("example.com")),
+            ("docker.io/example.com/app", None),
+            ("docker.io/192.0.2.1/team/app:1", None),
+            ("docker.io/localhost/app", None),
+            ("docker.io/docker.io/example.com/app", None),
+            ("index.docker.io/example.com/app", None),
+            ("registry-1.docker.io/example.com/app", None),
+            ("Docker.IO/example.com/app", None),
+            ("library/example.com/app", None),
+        ] {
+            let registry = ImageRef::parse(image).unwrap().registry();
+            assert_eq!(registry.as_deref(), expected, "{image}");
         }
     }
 

@@ -363,6 +363,12 @@ async fn digest_lookup_without_credentials_uses_the_login_for_that_registry() {
         .update(|tx: &mut Tx| tx.create(secret))
         .await
         .unwrap();
+    let secret = registries::new_login("docker.io", "ci", "hunter3");
+    let default_login = String::from_utf8(secret.spec().data.clone()).unwrap();
+    pair.store
+        .update(|tx: &mut Tx| tx.create(secret))
+        .await
+        .unwrap();
 
     // The requests take the way of a packaged host: through the proxy, and then the manager.
     let socket = pair.dir.path().join("api");
@@ -378,7 +384,8 @@ async fn digest_lookup_without_credentials_uses_the_login_for_that_registry() {
         ("example.com/shop", own.as_str(), own.as_str()),
         ("example.com:5000/shop", "", ""),
         ("example.com/../example.org/shop", "", ""),
-        ("shop", "", ""),
+        ("shop", "", default_login.as_str()),
+        ("docker.io/example.com/shop", "", ""),
     ] {
         let request = http::Request::get(format!("/v1.41/distribution/{image}/json"))
             .header(AUTH_HEADER, sent)

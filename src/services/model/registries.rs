@@ -66,10 +66,13 @@ fn username(credential: &[u8]) -> String {
     fields.get("username").to_owned()
 }
 
-/// Returns the registry of a spec's image.
+/// Returns the registry of a spec's image, unless that is in doubt; see [`ImageRef::registry`].
 pub(crate) fn registry_of(spec: &TaskSpec) -> Option<String> {
-    let image = ImageRef::parse(&spec.container().image).ok()?;
-    Some(canonical_domain(&image.domain))
+    registry_of_image(&spec.container().image)
+}
+
+fn registry_of_image(image: &str) -> Option<String> {
+    ImageRef::parse(image).ok()?.registry()
 }
 
 /// Returns the credential that a spec has for `registry`.
@@ -192,10 +195,9 @@ pub(crate) fn login_for_lookup(
     image: &str,
     sent: &[u8],
 ) -> Result<Option<String>, StoreError> {
-    let Ok(image) = ImageRef::parse(image) else {
+    let Some(registry) = registry_of_image(image) else {
         return Ok(None);
     };
-    let registry = canonical_domain(&image.domain);
     if Fields::decode(sent).is_some_and(|fields| fields.is_for(&registry)) {
         return Ok(None);
     }

@@ -107,12 +107,13 @@ impl Harness {
 #[tokio::test(start_paused = true)]
 async fn login_goes_only_with_live_tasks_of_its_registry() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
-    let login = crate::services::model::registries::new_login("a.example", "ada", "1");
+    let login = crate::services::model::registries::new_login("docker.io", "ada", "1");
     let login = harness.create(login).await;
     for (id, image, state) in [
-        ("ended", "a.example/web", TaskState::Failed),
+        ("disguised", "docker.io/b.example/web", TaskState::Assigned),
+        ("ended", "team/web", TaskState::Failed),
         ("other", "b.example/web", TaskState::Assigned),
-        ("own", "a.example/web", TaskState::Assigned),
+        ("own", "team/web", TaskState::Assigned),
     ] {
         let mut task = task(id, "n1", state);
         let container = ContainerSpec {
@@ -127,7 +128,10 @@ async fn login_goes_only_with_live_tasks_of_its_registry() {
         harness.create(task).await;
     }
     let (message, mut feed, _) = harness.open_assignments().await;
-    assert_eq!(changes(&message), ["+ended", "+other", "+own"]);
+    assert_eq!(
+        changes(&message),
+        ["+disguised", "+ended", "+other", "+own"]
+    );
     for change in message.changes {
         let Some(Item::Task(task)) = change.assignment.unwrap().item else {
             panic!("not a task");
