@@ -11,7 +11,7 @@ use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use http::StatusCode;
 use http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use http_body_util::{BodyExt as _, Limited};
-use reqwest::{Client, RequestBuilder, Response};
+use reqwest::{Client, RequestBuilder, Response, Url};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -147,9 +147,14 @@ impl Repository {
             base = format!("http://{host}/v2/");
             ping = client.get(&base).send().await;
         }
+        let ping = ping.map_err(internal_error)?;
 
-        // Exchange the credentials for a token, if the registry asks for one.
-        if let Some(request) = token_request(&client, &ping.map_err(internal_error)?, name)
+        // Exchange the credentials for a token, if the registry asks for one. A host to which the
+        // registry has redirected must not choose where the password goes.
+        let is_from_registry =
+            Url::parse(&base).is_ok_and(|url| url.origin() == ping.url().origin());
+        if is_from_registry
+            && let Some(request) = token_request(&client, &ping, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
             let token_response: Value = parse(&send(request, &auth).await?)?;
@@ -212,7 +217,7 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
     let request = request.map_err(internal_error)?;
 
     // A registry on loopback may use plain HTTP, and could name a remote token server that does too.
-    // Redirects need no such check, because one to another host drops the header.
+    // Redirects need no such check, because one to another host drops the header for good.
     let url = request.url();
     let host = url.host_str().unwrap_or_default();
     if request.headers().contains_key(AUTHORIZATION)
@@ -333,8 +338,13 @@ fn internal_error(error: impl Into<anyhow::Error>) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use axum::Router;
+    use axum::response::{IntoResponse as _, Redirect};
     use axum::routing::get;
+    use http::{HeaderMap, Uri};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -388,6 +398,52 @@ mod tests {
             let engine = Upstream::engine("/nonexistent".into());
             let check = check_login(&host, "user", "secret", &engine).await;
             assert!(format!("{check:?}").starts_with(expected), "{check:?}");
+        }
+    }
+
+    /// Serves `router` on a port of its own, and returns `HOST:PORT`.
+    async fn serve(router: Router) -> String {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let host = listener.local_addr().unwrap().to_string();
+        tokio::spawn(axum::serve(listener, router).into_future());
+        host
+    }
+
+    #[tokio::test]
+    async fn host_to_which_a_registry_redirects_gets_no_credentials() {
+        // The other host first redirects to itself, and then names itself as the token server.
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let log = requests.clone();
+        let answer = move |uri: Uri, headers: HeaderMap| async move {
+            let credentials = headers.get(AUTHORIZATION);
+            log.lock().push(format!("{} {credentials:?}", uri.path()));
+            if uri.path() == "/first" {
+                return Redirect::temporary("/second").into_response();
+            }
+            let host = headers["host"].to_str().unwrap();
+            let challenge = format!(r#"Bearer realm="http://{host}/token""#);
+            (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, challenge)]).into_response()
+        };
+        let other = serve(Router::new().fallback(answer)).await;
+        let redirect = Redirect::temporary(&format!("http://{other}/first"));
+        let registry = serve(Router::new().fallback(move || async move { redirect })).await;
+
+        for login in [
+            r#"{"username":"user","password":"secret"}"#,
+            r#"{"registrytoken":"secret"}"#,
+        ] {
+            let auth = BASE64URL_NOPAD.encode(login.as_bytes());
+            inspect(&format!("{registry}/app"), &auth)
+                .await
+                .unwrap_err();
+
+            // Both the API's root and the manifest were redirected.
+            let received = std::mem::take(&mut *requests.lock());
+            assert_eq!(
+                received,
+                ["/first None", "/second None"].repeat(2),
+                "{login}"
+            );
         }
     }
 }
