@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{ProtectRootKeyRequest, RootKeyReencryption, RootKeyState};
-use crate::api::types::{Cluster, Node, NodeRole, RootCa};
+use crate::api::types::{Cluster, ClusterSpec, Node, NodeRole, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
@@ -143,8 +143,8 @@ impl RootKey for RootKeyService {
     }
 }
 
-/// Re-encrypts the current CA key and, during a root rotation, the new one. Returns whether either
-/// changed.
+/// Re-encrypts the current CA key and, during a root rotation, the new one. Returns whether the
+/// cluster object changed.
 fn reencrypt_keys(
     tx: &mut Tx,
     cluster_id: &str,
@@ -173,6 +173,13 @@ fn reencrypt_keys(
             *key = protected.to_vec();
         }
     }
+
+    // After `docker swarm ca --rotate --ca-key`, Docker's manager leaves a plaintext copy of that key
+    // in the spec. No client is shown the copy, so to clients the spec stays the same.
+    if !cluster.spec().ca_config().signing_ca_key.is_empty() {
+        cluster.spec = cluster.spec.map(without_signing_ca);
+        changed = true;
+    }
     if !changed {
         return Ok(false);
     }
@@ -196,8 +203,20 @@ pub(crate) fn ca_keys_mut(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8
     [Some(&mut root.ca_key), next].into_iter().flatten()
 }
 
+/// Strips the signing certificate and key from a spec. They are stored in `Cluster.root_ca`, and
+/// the key must not be stored twice.
+pub(crate) fn without_signing_ca(mut spec: ClusterSpec) -> ClusterSpec {
+    if let Some(ca_config) = &mut spec.ca_config {
+        ca_config.signing_ca_cert.clear();
+        ca_config.signing_ca_key.clear();
+    }
+    spec
+}
+
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
     use crate::api::roles::Role;
     use crate::api::types::{EngineDescription, NodeDescription, RootRotation};
@@ -301,6 +320,38 @@ mod tests {
                 .open(&fixture.root().ca_key)
                 .unwrap();
             assert_eq!(opened.as_slice(), fixture.key());
+        }
+    }
+
+    #[tokio::test]
+    async fn copy_of_the_key_that_docker_left_in_the_spec_is_erased() {
+        let fixture = Fixture::new().await;
+        let store = fixture.store.store();
+        let read = || {
+            let stored = store.view(|view| view.get::<Cluster>(&fixture.cluster.id));
+            Cluster::clone(&stored.unwrap().unwrap())
+        };
+        let service = fixture.service("a", "");
+        let key = fixture.key();
+
+        // Version 0.7 encrypted the key and left the copy, which is the state of the second round.
+        for protection in ["plain", "current"] {
+            assert_eq!(service.state().protection, protection);
+            let mut cluster = read();
+            let config = cluster
+                .spec
+                .get_or_insert_default()
+                .ca_config
+                .get_or_insert_default();
+            config.signing_ca_key.clone_from(&key);
+            fixture.store.update(|tx| tx.update(cluster)).await.unwrap();
+            let erased_before = reencrypted_at(&store);
+
+            assert!(service.protect().await.unwrap());
+            let encoded = read().encode_to_vec();
+            assert!(!encoded.windows(key.len()).any(|bytes| bytes == key));
+            assert!(reencrypted_at(&store) > erased_before);
+            assert!(!service.protect().await.unwrap());
         }
     }
 

@@ -26,7 +26,7 @@ use crate::api::types::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::keys::ca_key;
 use crate::services::keys::autolock;
-use crate::services::keys::root_key::ca_keys_mut;
+use crate::services::keys::root_key::{ca_keys_mut, without_signing_ca};
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::{DEFAULT_HEARTBEAT_PERIOD, has_same_spec};
 use crate::services::rpc::ca::change;
@@ -217,16 +217,6 @@ fn warn_if_snapshots_requested(cluster: &Cluster, spec: &ClusterSpec) {
             "KeepOldSnapshots has no effect; use swarmd --backup-dir instead"
         );
     }
-}
-
-/// Strips the signing certificate and key from a spec. They are stored in `Cluster.root_ca`, and
-/// the key must not be stored twice.
-fn without_signing_ca(mut spec: ClusterSpec) -> ClusterSpec {
-    if let Some(ca_config) = &mut spec.ca_config {
-        ca_config.signing_ca_cert.clear();
-        ca_config.signing_ca_key.clear();
-    }
-    spec
 }
 
 /// Returns whether `new_root` starts a root CA rotation that is not already in progress.
