@@ -14,6 +14,7 @@ mod swarm;
 mod task;
 #[cfg(test)]
 mod tests;
+mod versioned;
 mod volume;
 
 pub use json::ToJson;
@@ -26,4 +27,5 @@ pub(crate) use node::{AVAILABILITY, MEMBERSHIP, REACHABILITY, ROLE};
 pub use service::mode_name;
 pub(crate) use service::{ServiceView, UPDATE_STATE, container_of, runtime_name};
 pub(crate) use swarm::{Swarm, merge_cluster_spec};
+pub(crate) use versioned::keep_inexpressible_fields;
 pub(crate) use volume::{is_cluster_volume, new_volume_availability, new_volume_spec};

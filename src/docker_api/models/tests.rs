@@ -98,6 +98,28 @@ proptest! {
         assert_round_trip::<ServiceSpec>(&sent);
     }
 
+    /// Fails for any field that the models ignore at some version, and that an update does not keep.
+    #[test]
+    fn spec_that_is_sent_back_at_any_version_stays_the_same(
+        sent in documents(&SCHEMAS["ServiceSpec"]),
+        minor in 39..=ApiVersion::MAX.1,
+    ) {
+        let mut stored: ServiceSpec = decode(&sent);
+        let task = stored.task.as_mut().unwrap();
+        if let Some(task_spec::Runtime::Container(container)) = &mut task.runtime {
+            // The manager refuses two mounts with one target.
+            for (number, mount) in container.mounts.iter_mut().enumerate() {
+                mount.target = format!("/{number}");
+            }
+        }
+
+        // Before API 1.40, a credential spec in a config is refused, which loses nothing.
+        let body = encode(&stored);
+        if minor >= 40 || Input::new(&body, ApiVersion(1, minor)).decode::<ServiceSpec>().is_ok() {
+            prop_assert_eq!(updated(&stored, &body, minor), stored);
+        }
+    }
+
     #[test]
     fn node_secret_and_config_specs_round_trip(
         node in documents(&SCHEMAS["NodeSpec"]),
@@ -245,4 +267,78 @@ fn fields_newer_than_the_request_version_are_ignored() {
         assert_preserved(&body, &encode(&decode_as(minor)), "");
         assert_ne!(decode_as(minor - 1), decode_as(minor), "{body}");
     }
+}
+
+/// Returns the spec after a client of API `1.minor` has sent `body` as an update of `stored`.
+fn updated(stored: &ServiceSpec, body: &Value, minor: u32) -> ServiceSpec {
+    let version = ApiVersion(1, minor);
+    let mut spec = Input::new(body, version).decode().unwrap();
+    keep_inexpressible_fields(&mut spec, stored, version);
+    spec
+}
+
+#[test]
+fn omitted_field_is_cleared_only_by_a_version_that_has_it() {
+    let container = json!({ "Mounts": [{ "Target": "/a" }], "Healthcheck": {} });
+    let task =
+        json!({ "ContainerSpec": container, "Resources": { "Limits": { "MemoryBytes": 1 } } });
+    let without = json!({ "TaskTemplate": task });
+
+    let task = "/TaskTemplate";
+    let container = "/TaskTemplate/ContainerSpec";
+    let mount = "/TaskTemplate/ContainerSpec/Mounts/0";
+    for (minor, parent, field, value) in [
+        (40, container, "Sysctls", json!({ "a": "b" })),
+        (
+            40,
+            container,
+            "Privileges.CredentialSpec.Config",
+            json!("id"),
+        ),
+        (40, mount, "BindOptions.NonRecursive", json!(true)),
+        (40, task, "Placement.MaxReplicas", json!(1)),
+        (41, "", "Mode.ReplicatedJob", json!({})),
+        (41, "", "Mode.GlobalJob", json!({})),
+        (41, container, "CapabilityAdd", json!(["CAP_CHOWN"])),
+        (41, container, "CapabilityDrop", json!(["ALL"])),
+        (41, container, "Ulimits", json!([{ "Name": "nofile" }])),
+        (41, task, "Resources.Limits.Pids", json!(9)),
+        (42, mount, "BindOptions.CreateMountpoint", json!(true)),
+        (44, container, "Healthcheck.StartInterval", json!(5)),
+        (44, container, "Privileges.AppArmor.Mode", json!("default")),
+        (44, container, "Privileges.NoNewPrivileges", json!(true)),
+        (44, container, "Privileges.Seccomp.Mode", json!("custom")),
+        (44, mount, "BindOptions.ReadOnlyForceRecursive", json!(true)),
+        (44, mount, "BindOptions.ReadOnlyNonRecursive", json!(true)),
+        (45, mount, "VolumeOptions.Subpath", json!("a")),
+        (46, container, "OomScoreAdj", json!(-500)),
+        (46, mount, "TmpfsOptions.Options", json!([["exec"]])),
+        (52, task, "Resources.MemorySwappiness", json!(0)),
+        (52, task, "Resources.SwapBytes", json!(0)),
+    ] {
+        let mut with = without.clone();
+        let mut member = with.pointer_mut(parent).unwrap();
+        for key in field.split('.') {
+            member = &mut member[key];
+        }
+        *member = value;
+
+        let stored: ServiceSpec = decode(&with);
+        let cleared: ServiceSpec = decode(&without);
+        assert_ne!(stored, cleared, "{field}");
+        assert_eq!(updated(&stored, &without, minor - 1), stored, "{field}");
+        assert_eq!(updated(&stored, &without, minor), cleared, "{field}");
+    }
+}
+
+#[test]
+fn kept_options_stay_with_their_mount() {
+    let spec =
+        |mounts: &[Value]| json!({ "TaskTemplate": { "ContainerSpec": { "Mounts": mounts } } });
+    let mount = |source: &str, target: &str, subpath: &str| json!({ "Source": source, "Target": target, "VolumeOptions": { "Subpath": subpath } });
+
+    let stored = decode(&spec(&[mount("a", "/a", "x"), mount("b", "/b", "y")]));
+    let sent = spec(&[mount("other", "/b", ""), mount("a", "/a", "")]);
+    let expected = spec(&[mount("other", "/b", ""), mount("a", "/a", "x")]);
+    assert_eq!(updated(&stored, &sent, 41), decode(&expected));
 }

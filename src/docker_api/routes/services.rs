@@ -15,9 +15,11 @@ use crate::api::{defaults, ids, warnings};
 use crate::docker_api::client::Client;
 use crate::docker_api::error::{Error, Result};
 use crate::docker_api::filters::Filters;
-use crate::docker_api::models::{ServiceView, ToJson, decode_body, mode_name, runtime_name};
+use crate::docker_api::models::{
+    ServiceView, ToJson, decode_body, keep_inexpressible_fields, mode_name, runtime_name,
+};
 use crate::docker_api::registry;
-use crate::docker_api::request::{ApiVersion, Call};
+use crate::docker_api::request::Call;
 
 pub(crate) async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
@@ -204,25 +206,6 @@ async fn drop_shared_alias(
         }
     }
     Ok(warning)
-}
-
-/// Copies the fields that the request's API version lacks from the stored spec.
-fn keep_inexpressible_fields(spec: &mut ServiceSpec, stored: &ServiceSpec, version: ApiVersion) {
-    if let (Some(new), Some(old)) = (&mut spec.annotations, &stored.annotations) {
-        new.indices.clone_from(&old.indices);
-    }
-    let (Some(task), Some(stored)) = (&mut spec.task, &stored.task) else {
-        return;
-    };
-    task.resource_references
-        .clone_from(&stored.resource_references);
-    if let (Some(new), Some(old)) = (&mut task.resources, &stored.resources)
-        && !version.at_least(52)
-    {
-        // A swap limit is valid only together with a memory limit.
-        new.swap_bytes = old.swap_bytes.filter(|_| new.limits().memory_bytes > 0);
-        new.memory_swappiness = old.memory_swappiness;
-    }
 }
 
 /// Returns a copy whose JSON form does not depend on the order of the mounts.
