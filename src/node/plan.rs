@@ -123,11 +123,13 @@ async fn make_plan(
     use_virtual_time();
     let mut report = runner.finish(&action, &missing_images).await?;
 
+    // The CLI sends the services in a random order, which must not show in the report.
+    report.warnings.extend(log.warnings);
+    report.warnings.sort();
+
     // A warning may say how to undo the deploy. The prefix makes clear that there is nothing to undo.
-    for warning in log.warnings {
-        report
-            .warnings
-            .push(format!("after this deploy: {warning}"));
+    for warning in &mut report.warnings {
+        warning.insert_str(0, "after this deploy: ");
     }
     Ok(PlanResult {
         report: Some(report),

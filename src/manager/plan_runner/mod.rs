@@ -60,6 +60,7 @@ use crate::services::model::facts::start_delay;
 use crate::services::model::rollout::dependencies::RESTART_WAIT_MAX;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::{budget, drain, restore};
+use crate::services::rpc::control::service::writers::describe_twin;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::dispatcher::{NodeUpdate, Write};
 use crate::storage::{
@@ -209,7 +210,7 @@ impl PlanRunner {
         );
         Ok(PlanRunner {
             store,
-            control: control.with_allocator(allocator).without_affinity_advice(),
+            control: control.with_allocator(allocator).for_plan(),
             members: copy.members,
             baseline,
             journal,
@@ -259,7 +260,10 @@ impl PlanRunner {
 
         let mut plan = PlanReport::default();
         match action.kind.as_ref().ok_or(PlanError::UnknownAction)? {
-            Kind::Deploy(_) => self.wait_for_rest().await?,
+            Kind::Deploy(_) => {
+                plan.warnings = self.twin_warnings(&requested)?;
+                self.wait_for_rest().await?;
+            }
             Kind::Drain(request) => plan.refusal = self.drain(request).await?.unwrap_or_default(),
             Kind::Lose(loss) => plan.quorum = Some(self.lose(&loss.node_ids).await?),
         }
@@ -278,6 +282,18 @@ impl PlanRunner {
             action.show_values,
         )?;
         Ok(plan)
+    }
+
+    /// Warns of each service that a deploy has created, and that is a second writer to some data.
+    fn twin_warnings(&self, requested: &ReadTx) -> Result<Vec<String>, StoreError> {
+        let before = &self.baseline.view;
+        let mut warnings = Vec::new();
+        for service in requested.find::<Service>(By::All)? {
+            if before.get::<Service>(&service.id)?.is_none() {
+                warnings.extend(describe_twin(requested, before, &service)?);
+            }
+        }
+        Ok(warnings)
     }
 
     fn view(&self) -> ReadTx {

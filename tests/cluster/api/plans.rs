@@ -430,3 +430,22 @@ fn user_without_access_is_told_how_to_keep_their_variables() {
     assert_contains(&output_text(&output), "set control-group");
     assert_contains(&output_text(&output), "sudo -E");
 }
+
+#[tokio::test]
+async fn warning_of_a_second_writer_does_not_depend_on_the_order_of_requests() {
+    let node = start_with_service(Swarmd::prepare(&[])).await;
+    for names in [["db1", "db2", "worker"], ["worker", "db2", "db1"]] {
+        let deploy = Deploy::start(&node).await.unwrap();
+        for name in names {
+            let mut spec = service(name);
+            let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+            container["Args"] = json!([name.trim_end_matches(['1', '2'])]);
+            container["Mounts"] = json!([{ "Type": "volume", "Source": "data", "Target": "/d" }]);
+            deploy.create("services", spec).await;
+        }
+
+        let expected = "after this deploy: service db2 can write to volume data while service db1 \
+            does, which corrupts a database; if it replaces that service: docker service rm db1";
+        assert_eq!(deploy.finish().await.report.unwrap().warnings, [expected]);
+    }
+}

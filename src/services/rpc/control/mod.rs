@@ -130,8 +130,8 @@ pub struct ControlService {
     allocator: Allocator,
     plugins: Plugins,
     old_hosts: Arc<OldHosts>,
-    /// Whether the creator of a stateful service is advised to choose a volume affinity.
-    advises_on_affinity: bool,
+    /// Whether the store is a plan's copy; see [`ControlService::for_plan`].
+    is_plan: bool,
     ports: service::ports::PortIndex,
     stacks: access::SharedIndex,
     /// The client of the request being served; see [`ControlService::acting_for`].
@@ -151,7 +151,7 @@ impl ControlService {
             allocator: Allocator::default(),
             plugins: Plugins::default(),
             old_hosts: Arc::default(),
-            advises_on_affinity: true,
+            is_plan: false,
             scan_permits: Arc::new(Semaphore::new(options.scans_max)),
             paged_list_permits: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
@@ -171,10 +171,11 @@ impl ControlService {
         ControlService { allocator, ..self }
     }
 
-    /// Omits the general advice on volume affinity, which would bury the warnings of a plan.
-    pub(crate) fn without_affinity_advice(self) -> ControlService {
+    /// Omits the general advice on volume affinity, which would bury the warnings of a plan. Also
+    /// omits the warning of a twin, which a plan gives once it has all services of the deploy.
+    pub(crate) fn for_plan(self) -> ControlService {
         ControlService {
-            advises_on_affinity: false,
+            is_plan: true,
             ..self
         }
     }

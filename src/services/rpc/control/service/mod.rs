@@ -4,7 +4,7 @@ pub(super) mod ports;
 mod status;
 pub(crate) mod update;
 mod warnings;
-mod writers;
+pub(crate) mod writers;
 
 use std::collections::HashSet;
 use std::sync::Arc;

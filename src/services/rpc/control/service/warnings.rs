@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tonic::Response;
 
-use super::writers::{self, image_name};
+use super::writers;
 use crate::api::change::{ChangeKind, has_same_mounts};
 use crate::api::constraint::unknown_key_warning;
 use crate::api::labels::{AFFINITY_LABEL, MAX_UNAVAILABLE_LABEL, STOPPED_LABEL};
@@ -96,10 +96,8 @@ pub(super) async fn respond<T>(
     {
         let store = store.clone();
         let service = Arc::clone(&service);
-        // Doctor also advises on volume affinity, so that is not repeated with every update.
-        let advises_on_affinity = control.advises_on_affinity && old.is_none();
-        let read =
-            move || store.view(|view| collect(view, &service, old.as_deref(), advises_on_affinity));
+        let is_plan = control.is_plan;
+        let read = move || store.view(|view| collect(view, &service, old.as_deref(), is_plan));
         match blocking(read).await {
             Ok(found) => texts.extend(found),
             Err(error) => texts.push(format!(
@@ -233,14 +231,14 @@ fn collect(
     view: &ReadTx,
     service: &Service,
     old: Option<&Service>,
-    advises_on_affinity: bool,
+    is_plan: bool,
 ) -> Result<Vec<String>, StoreError> {
     // A second writer goes first, since the number of warnings is limited.
     let policy = stored::policy(view, service)?;
     let mut texts = Vec::new();
     texts.extend(writers::describe_replicas(view, service, old)?);
-    if old.is_none() {
-        texts.extend(writers::describe_unrecorded_twin(view, service, &policy)?);
+    if old.is_none() && !is_plan {
+        texts.extend(writers::describe_twin(view, view, service)?);
     }
 
     // Warn of labels that have no effect.
@@ -286,8 +284,10 @@ fn collect(
                  which corrupts a database; to stop first, add the label {AFFINITY_LABEL}=require"
             ));
         }
+
+        // Doctor also advises on volume affinity, so that is not repeated with every update.
         let is_unasked = policy.label.is_none() && !replica.names_node();
-        if advises_on_affinity && is_unasked && has_several_nodes(view)? {
+        if old.is_none() && !is_plan && is_unasked && has_several_nodes(view)? {
             texts.push(describe_default(name, &volumes, &policy));
         }
     }
@@ -533,16 +533,6 @@ fn missed_data(
                 texts.extend(describe_miss(name, volume, &node_ids, &foreign));
             }
         }
-
-        // A new service may be about to write to the very copy that another service uses.
-        if old.is_none() && task::replicas(service) > 0 {
-            let mut shared = foreign.iter().filter(|home| node_ids == [&home.node_id]);
-            if let Some(home) =
-                shared.find(|home| home.volumes.iter().any(|volume| replica.writes(volume)))
-            {
-                texts.extend(describe_twin(view, service, home)?);
-            }
-        }
     }
 
     // Data that is left behind goes first, since the number of warnings is limited.
@@ -616,23 +606,6 @@ fn describe_left_writer(
         }
     }
     Ok(None)
-}
-
-/// Warns if the `new` service would write to the volume of an existing service with the same image,
-/// as after a database was renamed in a stack file.
-fn describe_twin(view: &ReadTx, new: &Service, home: &Home) -> Result<Option<String>, StoreError> {
-    let other = view.find::<Service>(By::Name(home.service.clone()))?.pop();
-    let is_twin = other
-        .is_some_and(|other| task::replicas(&other) > 0 && image_name(&other) == image_name(new));
-
-    let name = &new.spec().annotations().name;
-    let other = &home.service;
-    Ok(is_twin.then(|| {
-        format!(
-            "service {name} writes to {home} while service {other} does, which corrupts a \
-             database; if it replaces that service: docker service rm {other}"
-        )
-    }))
 }
 
 /// Names the secrets of which the service gets a new version.
