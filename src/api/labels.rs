@@ -103,7 +103,7 @@ table! {
     /// The limit up to which the restart delay doubles after each failure.
     pub DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
 
-    /// The tie between a task and the node with its local volumes. The cluster's label is the
+    /// Whether a task waits for the node that has its local volumes. The cluster's label is the
     /// default for services, and a service's label overrides that of its containers.
     pub AFFINITY_LABEL = "swarmmanager.volume-affinity",
         [Service, Container, Cluster], Type::Choice(&["prefer", "require", "none"]), None;
@@ -121,7 +121,7 @@ table! {
     pub IMMUTABLE_STACK_DATA_LABEL = "swarmmanager.immutable-stack-data",
         [Cluster], Type::Choice(&["true", "false"]), Some("false");
 
-    /// The time for which the failed tasks of removed slots are kept.
+    /// The time for which a replica's failed tasks stay listed after scaling down has removed it.
     pub FAILED_TASK_RETENTION_LABEL = "swarmmanager.failed-task-retention",
         [Cluster], Type::Duration, Some("5m");
 
@@ -129,7 +129,7 @@ table! {
     /// ready. `0s` stops them at once, as Docker does.
     pub DRAIN_DEADLINE_LABEL = "swarmmanager.drain-deadline", [Cluster], Type::Duration, Some("2m");
 
-    /// The time after which a down worker without runnable tasks is removed. `0s` removes none.
+    /// The time after which a worker that is down and has no tasks is removed. `0s` removes none.
     pub DOWN_NODE_RETENTION_LABEL = "swarmmanager.down-node-retention",
         [Cluster], Type::Duration, Some("0s");
 
@@ -151,7 +151,7 @@ table! {
     /// On the job that runs a release command, the ID of the service that owns it.
     pub(super) RELEASE_OF_LABEL = "swarmmanager.release-of", [Service], Type::Internal, None;
 
-    /// On an old version, the name that it had. Also the key of the index of old versions.
+    /// On an old version of a secret or config, its original name.
     pub(super) VERSION_OF_LABEL = "swarmmanager.version-of", [SecretOrConfig], Type::Internal, None;
 
     /// On an old version that was removed, but that a rollback needs. Clients do not see it.
@@ -204,7 +204,6 @@ pub(crate) fn is_true(annotations: &Annotations, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::model::facts;
     use crate::testutil::reference::{self, code_list};
 
     #[test]
@@ -253,10 +252,7 @@ mod tests {
     #[test]
     fn reference_is_current() {
         let header = ["Label", "On", "Value", "Default", "Meaning"];
-        let of_tasks = facts::REFERENCE.iter().map(|&(name, description)| {
-            [&format!("`{name}`"), "task", "internal", "", description].map(str::to_owned)
-        });
-        let rows = TABLE.iter().map(reference_row).chain(of_tasks);
+        let rows = TABLE.iter().map(reference_row);
         reference::check("labels", &reference::table(header, rows));
     }
 }

@@ -25,8 +25,8 @@ macro_rules! histograms {
 histograms! {
     TRANSACTIONS = "swarm_store_write_tx_latency_seconds",
         "Time from the start of a transaction until it is committed and applied locally";
-    VIEWS = "swarm_store_read_tx_latency_seconds", "Duration of one in 61 read transactions";
-    LOOKUPS = "swarm_store_lookup_latency_seconds", "Duration of one in 61 lookups by ID";
+    VIEWS = "swarm_store_read_tx_latency_seconds", "Duration of read transactions (sampled)";
+    LOOKUPS = "swarm_store_lookup_latency_seconds", "Duration of lookups by ID (sampled)";
     BATCHES = "swarm_store_batch_latency_seconds",
         "Time from the start of a batch until it is committed";
     LOCK_WAITS = "swarm_store_lock_wait_seconds",

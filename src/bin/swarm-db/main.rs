@@ -97,7 +97,7 @@ enum Command {
     ImportDocker(import::Args),
     /// Give up a manager's raft data, so that its next start joins again
     Rejoin(recover::RejoinArgs),
-    /// Make the best of a corrupt or quarantined last copy of the state, or a damaged backup
+    /// Recover the readable parts of corrupt or quarantined state, or of a damaged backup
     Salvage(recover::SalvageArgs),
     /// Renew a stopped manager's certificate offline
     RenewCerts(renew_certs::Args),
@@ -167,4 +167,9 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     })
+}
+
+#[test]
+fn reference_is_current() {
+    reference::check(|_| false);
 }

@@ -285,3 +285,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Completion { .. } | Command::ManPages { .. } | Command::Migrate(_) => Ok(()),
     }
 }
+
+#[test]
+fn reference_is_current() {
+    reference::check(|_| false);
+}

@@ -42,13 +42,13 @@ pub enum Command {
     },
     /// Stop waiting for the node that has a volume, so that tasks start elsewhere
     ///
-    /// Tasks start without the data of a local volume. This also clears the warning about data that
-    /// was left behind. A copy that a task uses on a node that is not down is kept. No data is
-    /// deleted.
+    /// For a local volume, the tasks then start without their data, and doctor stops warning of
+    /// data that was left behind. No data is deleted. A node that is up and uses the volume is
+    /// skipped.
     ///
-    /// A cluster volume is detached from nodes that are down, or with --node from one that fails to
-    /// unmount it. Make sure that the node is off: if it still writes, the data gets corrupted.
-    /// If the driver has failed to detach the volume, that call is given up.
+    /// A cluster volume is detached from nodes that are down. With --node, it is also detached from
+    /// a node that fails to unmount it. Make sure that the node is off: if it still writes, the
+    /// data gets corrupted. If the driver keeps failing to detach the volume, the retries end.
     #[command(after_help = "Example:\n  swarmctl volume release shop_data --node worker-1")]
     Release {
         #[arg(required = true)]

@@ -175,7 +175,8 @@ pub struct NodeFlags {
     /// path, and cacert=FILE, cert=FILE and key=FILE for TCP. systemd may pass in the first socket
     #[arg(long, value_name = "ADDRESS[,OPTION]...", help_heading = "Docker")]
     pub listen_docker_api: Vec<ListenerSetting>,
-    /// Group of the Docker API sockets that name none (default for root: docker, if it exists)
+    /// Group of the Docker API sockets without a group= option (default for root: docker, if it
+    /// exists)
     #[arg(
         long,
         value_name = "GROUP",
@@ -199,7 +200,8 @@ pub struct NodeFlags {
         conflicts_with = "executor"
     )]
     pub pair_engine: Option<PathBuf>,
-    /// systemd unit of the paired Engine; swarmd does not start it through its socket
+    /// systemd unit of the paired Engine; while it is stopped, swarmd does not use the Engine's
+    /// socket, which would start it
     #[arg(
         long,
         value_name = "UNIT",
@@ -311,8 +313,8 @@ pub struct BackupFlags {
     /// Interval between backups; 0s disables the schedule
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, requires = "backup_dir")]
     pub backup_interval: Duration,
-    /// Number of scheduled backups to keep, and of intervals whose first backup is kept; the others
-    /// are deleted after a scheduled backup is verified
+    /// Keep this many of the newest scheduled backups, and the first backup of this many recent
+    /// intervals. The others are deleted after a scheduled backup is verified
     #[arg(long, default_value = "7", requires = "backup_dir")]
     pub backup_keep: std::num::NonZeroUsize,
     /// File with the passphrase that encrypts backups; read before each backup

@@ -310,6 +310,9 @@ mod tests {
             text += &page::table(["Key", "Value", "Default", "Meaning"], rows);
         }
         page::check("settings", &text);
+
+        // The page of commands repeats a setting only to give its short flag.
+        reference::check(|flag| flag.get_short().is_none() && is_key(flag));
     }
 
     #[test]

@@ -30,7 +30,7 @@ const STOP_LABEL: &str = "swarmmanager.stop-reason";
 
 /// Defines the struct of the metadata that is stored in task labels. Each row gives a field, its
 /// label, a function that decodes the label's value, and a function that encodes the field (`None`
-/// for no label). A row's doc comment also appears in the reference manual.
+/// for no label).
 macro_rules! facts {
     ($(
         $(#[doc = $doc:literal])+
@@ -44,10 +44,6 @@ macro_rules! facts {
         }
 
         const LABELS: &[&str] = &[$($label),+];
-
-        /// The name and description of each label.
-        #[cfg(test)]
-        pub(crate) const REFERENCE: &[(&str, &str)] = &[$(($label, concat!($($doc),+))),+];
 
         impl<'a> TaskFacts<'a> {
             /// Decodes all of the manager's labels on a task, borrowing texts instead of

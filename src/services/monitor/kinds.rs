@@ -9,20 +9,20 @@ use strum_macros::IntoStaticStr;
 #[cfg_attr(test, derive(strum_macros::EnumIter, strum_macros::EnumMessage))]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Kind {
-    /// Critical. No leader, and too many managers are known to be stopped or 30 s have passed.
+    /// Critical. There has been no leader for 30 s, or too many managers are known to be stopped.
     QuorumLost,
-    /// Critical. This manager has no leader, and others are silent. Either their hosts are down, or
-    /// they go on without it. Or its own data is damaged, so that it ignores their leader.
+    /// Critical. This manager reaches no leader. The other managers may be down, or may be serving
+    /// without it, because its network has failed or its data is damaged.
     ManagerCutOff,
     /// Warning. A manager cannot reach another one that is running.
     #[strum(serialize = "manager_unreachable")]
     LinkBroken,
     /// Warning. Within 15 minutes there were at least two more elections than there are managers.
     FrequentElections,
-    /// Critical. A manager of this cluster runs in another recovery epoch.
+    /// Critical. A forced recovery or a restore has split the managers into two groups.
     SplitBrain,
-    /// Critical. This manager is fenced, because another one was recovered or its fence file is
-    /// damaged.
+    /// Critical. This manager stays out of elections, because a recovery was forced on another
+    /// manager, or because the file that records such a recovery is damaged.
     #[strum(serialize = "split_brain")]
     Fenced,
     /// Critical. A forced recovery has left another manager behind.
@@ -32,7 +32,7 @@ pub(super) enum Kind {
     StateDiverged,
     /// Critical. This manager waits for its unlock key.
     ManagerLocked,
-    /// Warning. A voter is down or cut off.
+    /// Warning. A manager is down or cut off.
     ManagerUnreachable,
     /// Warning. Another manager waits for its unlock key.
     #[strum(serialize = "manager_unreachable")]
@@ -93,11 +93,11 @@ pub(super) enum Kind {
     /// Warning. Autolock is on, but an earlier backup on a manager needs no key or passphrase.
     /// Covers the directories that the manager has written to, and `/var/backups/swarmd`.
     BackupUnprotected,
-    /// Warning, or critical at a fifth of that. A manager's certificate has less than 15% of its
-    /// lifetime, and 90 days, left. Workers' certificates are not checked.
+    /// Warning, or critical below 3% and 18 days. A manager's certificate has less than 15% of its
+    /// lifetime left, and less than 90 days. Workers' certificates are not checked.
     CertificateExpiring,
-    /// Warning, or critical at a fifth of that. The root certificate has less than 15% of its
-    /// lifetime, and 90 days, left.
+    /// Warning, or critical below 3% and 18 days. The root certificate has less than 15% of its
+    /// lifetime left, and less than 90 days.
     #[strum(serialize = "certificate_expiring")]
     RootExpiring,
     /// Warning. The last [notification](../monitoring.md#notifications) to a receiver failed, or
@@ -147,9 +147,10 @@ pub(super) enum Kind {
     SubnetExhausted,
     /// Warning. A task has been pending for 30 s.
     TasksPending,
-    /// Warning. A task has spent 5 minutes on one step of its start, such as the pull, or in the
-    /// restart delay after a failure; or its predecessor has not stopped for 2 minutes. A start or
-    /// grace period adds up to 4 minutes. A release command counts while its service lacks replicas.
+    /// Warning. A task has spent 5 minutes on one step of its start, such as the pull or a restart
+    /// delay. Or it has waited 2 minutes for the old task to stop. A `start_period` or
+    /// `stop_grace_period` extends these times by up to 4 minutes. A release command is reported
+    /// only while its service lacks replicas.
     TaskStuck,
     /// Warning. A task has waited 30 s for a dependency that is missing, stopped or scaled to 0, or
     /// 9 minutes for one that is not ready.
@@ -176,7 +177,8 @@ pub(super) enum Kind {
     /// service reads a volume that is written on another node. If that is intended, give it or the
     /// writer the volume affinity `none`.
     VolumeMissed,
-    /// Warning. A stateful service without a release command updates or rolls back start-first.
+    /// Warning. A stateful service updates or rolls back start-first, so two tasks would write to
+    /// its volume. Services with a release command are exempt.
     VolumeShared,
     /// Warning. There are stateful services, and the cluster has no default affinity.
     VolumeUnprotected,
@@ -189,29 +191,28 @@ pub(super) enum Kind {
     /// Note. A service has no more replicas than its label `swarmmanager.max-unavailable` allows to
     /// stop, as when each member of a cluster is a service of its own.
     BudgetIneffective,
-    /// Warning. There are stateful services, and a manager is an Engine.
+    /// Warning. There are stateful services, and one of Docker's managers could become the leader
+    /// and start them without their data.
     #[strum(serialize = "volume_unprotected")]
     EngineManager,
-    /// Warning. A service is stopped or has dependencies, a release command, a disruption
-    /// budget or a secret or node label in a variable, and a manager would ignore that.
+    /// Warning. A Docker manager or an older `swarmd` would ignore a feature that a service uses:
+    /// stopping, dependencies, a release command, a disruption budget or a template in a variable.
     LabelsIgnored,
-    /// Warning. A slot's tasks exited three times in a row, and the current one has not run for
-    /// a minute. If the last one ran for over 30 s, it must run twice as long, up to five minutes.
-    /// A service that exits with code 0 and has a restart delay of a minute or more counts as
-    /// periodic instead.
+    /// Warning. A replica has exited three times in a row. The finding ends once the replica has
+    /// run for twice as long as last time, but at least one minute and at most five. Exits with
+    /// code 0 do not count if the restart delay is a minute or more.
     CrashLoop,
     /// Warning. The restart policy leaves a failed or lost task of a service or job down, and the
     /// service has not changed for 30 s.
     RestartsExhausted,
-    /// Warning. An update is paused, or one of its tasks has waited long enough for a finding. Or a
-    /// replica runs an earlier revision although the update has ended, or has made no progress for
-    /// ten minutes.
+    /// Warning. An update is paused, or one of its tasks is reported as waiting. Or a replica still
+    /// runs an earlier revision after the update has ended, or has stalled for ten minutes.
     UpdateBlocked,
     /// Warning. The last run of a [scheduled job](../stacks.md#scheduled-jobs) failed.
     JobFailed,
     /// Warning. A scheduled time got no run, and no later run has ended since.
     JobMissed,
-    /// Warning. The clock was set back, and a job skips the scheduled times that it has passed once.
+    /// Warning. The clock was set back, and a scheduled job waits so as not to repeat a run.
     JobWaiting,
 }
 

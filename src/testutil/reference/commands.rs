@@ -3,28 +3,44 @@
 #[path = "page.rs"]
 pub mod page;
 
+use std::collections::{BTreeMap, HashMap};
+
 use clap::builder::StyledStr;
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
 use page::{code_list, table};
 
-#[test]
-fn reference_is_current() {
+/// The name, default and meaning of an argument.
+type Row = [String; 3];
+
+/// For each flag that the page has described so far, the full name of the command that did so.
+type Described = HashMap<Row, String>;
+
+/// Asserts that the program's page is current. The page omits those flags of the program itself
+/// for which `is_elsewhere` holds, because another page describes them.
+pub fn check(is_elsewhere: impl Fn(&Arg) -> bool) {
     let mut program = crate::Cli::command();
     program.build();
-    page::check(program.get_name(), &sections(&program, None));
+    let text = sections(&program, &is_elsewhere, &mut Described::new());
+    page::check(program.get_name(), &text);
 }
 
 /// Describes a command, and then its subcommands.
-fn sections(command: &Command, parent: Option<&Command>) -> String {
+fn sections(
+    command: &Command,
+    is_elsewhere: &dyn Fn(&Arg) -> bool,
+    described: &mut Described,
+) -> String {
     let mut text = String::new();
-    if parent.is_some() {
-        let name = full_name(command);
-        let level = "#".repeat(name.split(' ').count());
-        text += &format!("{level} {name}\n\n");
+    let name = full_name(command);
+    let depth = name.split(' ').count();
+    if depth > 1 {
+        text += &format!("{} {name}\n\n", "#".repeat(depth));
     }
     if let Some(about) = command.get_long_about().or(command.get_about()) {
-        text += &format!("{}.\n\n", markdown(about).trim_end_matches('.'));
+        for paragraph in markdown(about).split("\n\n") {
+            text += &format!("{}.\n\n", paragraph.trim_end_matches('.'));
+        }
     }
     let aliases = code_list(command.get_visible_aliases());
     if !aliases.is_empty() {
@@ -32,12 +48,18 @@ fn sections(command: &Command, parent: Option<&Command>) -> String {
     }
     text += &format!("```text\n{}\n```\n\n", command.clone().render_usage());
     text += &subcommand_table(command);
-    text += &argument_tables(command, parent);
+    text += &argument_tables(command, is_elsewhere, described);
     if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
         text += &format!("```text\n{notes}\n```\n\n");
     }
+
+    // Global flags are described only for the command that defines them.
+    let is_inherited = |arg: &Arg| {
+        let mut above = command.get_arguments();
+        above.any(|other| other.is_global_set() && other.get_id() == arg.get_id())
+    };
     for subcommand in subcommands(command) {
-        text += &sections(subcommand, Some(command));
+        text += &sections(subcommand, &is_inherited, described);
     }
     text
 }
@@ -63,22 +85,58 @@ fn subcommand_table(command: &Command) -> String {
     table(["Command", "Purpose"], rows)
 }
 
-/// Lists the arguments, except the global ones that `parent` has too.
-fn argument_tables(command: &Command, parent: Option<&Command>) -> String {
-    let is_inherited = |arg: &Arg| {
-        let mut above = parent.into_iter().flat_map(Command::get_arguments);
-        above.any(|other| other.is_global_set() && other.get_id() == arg.get_id())
+/// Lists the arguments. Flags that an earlier command shares are only named, with a link to it.
+fn argument_tables(
+    command: &Command,
+    is_elsewhere: &dyn Fn(&Arg) -> bool,
+    described: &mut Described,
+) -> String {
+    // The usage line already says all about a positional argument without help or default.
+    let is_bare =
+        |arg: &Arg| arg.is_positional() && meaning(arg).is_empty() && default(arg).is_empty();
+    let is_wanted = |arg: &Arg| !is_elsewhere(arg) && !is_bare(arg);
+
+    // A single shared flag is easier to read again than to look up.
+    let mut shared: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for arg in command
+        .get_arguments()
+        .filter(|arg| is_wanted(arg) && !arg.is_hide_set())
+    {
+        if let (Some(flag), Some(earlier)) = (arg.get_long(), described.get(&row(arg))) {
+            shared.entry(earlier.clone()).or_default().push(flag);
+        }
+    }
+    shared.retain(|_, flags| flags.len() > 1);
+    let is_shared = |arg: &Arg| {
+        shared
+            .values()
+            .flatten()
+            .any(|flag| arg.get_long() == Some(*flag))
     };
+
     let mut text = String::new();
-    for (heading, args) in by_heading(command, |arg| !is_inherited(arg)) {
-        let rows = args.into_iter().map(|arg| {
-            let short = arg.get_short().map(|letter| format!("-{letter}"));
-            let names = code_list(short.into_iter().chain([arg.to_string()]));
-            [names, default(arg), meaning(arg)]
-        });
+    let is_subcommand = full_name(command).contains(' ');
+    for (heading, args) in by_heading(command, |arg| is_wanted(arg) && !is_shared(arg)) {
+        let rows = Vec::from_iter(args.into_iter().map(row));
+        // Only subcommands have a heading to link to.
+        if is_subcommand {
+            let name = full_name(command);
+            described.extend(rows.iter().map(|row| (row.clone(), name.to_owned())));
+        }
         text += &table([heading.unwrap_or("Argument"), "Default", "Meaning"], rows);
     }
+    for (earlier, flags) in &shared {
+        let anchor = earlier.replace(' ', "-");
+        let flags = code_list(flags.iter().map(|flag| format!("--{flag}")));
+        text += &format!("Flags shared with [`{earlier}`](#{anchor}): {flags}.\n\n");
+    }
     text
+}
+
+fn row(arg: &Arg) -> Row {
+    let short = arg.get_short().map(|letter| format!("-{letter}"));
+    let names = code_list(short.into_iter().chain([arg.to_string()]));
+    [names, default(arg), meaning(arg)]
 }
 
 /// Returns the visible arguments that are `wanted`, grouped as in `--help`.

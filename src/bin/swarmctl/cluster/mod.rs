@@ -55,7 +55,7 @@ pub enum Command {
     /// Recover from a lost quorum by making this the only manager
     ///
     /// Writes that only the other managers hold are lost. If several survive, compare their dry
-    /// runs first. After a restore or a salvage, this goes on as `cluster resume` does.
+    /// runs first. After a restore or a salvage, the command also runs `cluster resume`.
     Recover(recover::Args),
     /// End the pause after a restore
     ///
@@ -109,7 +109,7 @@ pub struct UpdateArgs {
     /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)
     #[arg(long, value_parser = humantime::parse_duration)]
     down_node_retention: Option<Duration>,
-    /// Whether tasks return to their local volumes, unless their service says (default prefer)
+    /// Volume affinity of the services that have no such label (require in a new cluster)
     #[arg(long, value_parser = ["prefer", "require", "none"])]
     volume_affinity: Option<String>,
     /// Specs that the history keeps per object (default 50)

@@ -25,7 +25,7 @@ use swarm_manager::services::model::remedy::{NodeRef, Remedy};
 
 #[derive(clap::Args)]
 pub struct ReplaceArgs {
-    /// The old node, which is removed. Of one that is already removed, only the volumes pass on
+    /// The old node. If it was already removed, the new node gets only its volume records
     former: String,
     /// The new node, which gets the old one's labels, name, availability and volume records
     node: String,
