@@ -97,7 +97,10 @@ impl ManagerError {
 
     /// Returns whether the start can succeed once disk space is freed.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.storage_failure() == Some(FailureKind::NoSpace)
+        match self {
+            ManagerError::StateDir(error) => error.kind() == FailureKind::NoSpace,
+            _ => self.storage_failure() == Some(FailureKind::NoSpace),
+        }
     }
 
     fn storage_failure(&self) -> Option<FailureKind> {

@@ -24,6 +24,7 @@ use crate::identity::tls::connect::NotServing;
 use crate::identity::{CertAndKey, Clock, RootCa, SecurityConfig};
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{InterimServer, Listener, bind_remote};
+use crate::storage::dir::ballast;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::OPEN_BYTES_MIN;
 
@@ -51,7 +52,7 @@ impl StartFailure {
             matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_disk_full());
         StartFailure {
             message: error.to_string(),
-            is_disk_full: is_disk_full || dir.free_bytes().is_ok_and(|free| free < OPEN_BYTES_MIN),
+            is_disk_full: is_disk_full || ballast::lacks_space(dir, OPEN_BYTES_MIN),
             awaits_recovery: matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.awaits_recovery()),
             is_copy: matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_copy()),
             has_raft_data: dir.has_raft_data(),

@@ -12,6 +12,7 @@ use super::inbox::{ApplyProgress, Inbox};
 use super::membership::Members;
 use super::storage::{DiskError, UNKNOWN_OUTCOME, entry_memory_bytes};
 use crate::api::types::Cluster;
+use crate::storage::failure::{FailureKind, rocksdb_resumes_after};
 use crate::storage::log::{LogError, RaftLog};
 use crate::storage::snapshot::{Incoming, SnapshotError};
 use crate::storage::{
@@ -570,16 +571,15 @@ impl StateMachine for StoreMachine {
     }
 }
 
-/// Classifies a store error by its text, which is all that RocksDB provides. RocksDB resumes by
-/// itself after a failed flush, but not after a failed append to its WAL (a `.log` file).
-fn disk_error(error: impl ToString) -> DiskError {
-    let text = error.to_string();
-    if text.contains(".log: No space left") {
-        DiskError::NeedsReopen(text + UNKNOWN_OUTCOME)
-    } else if text.contains("No space left") {
+/// Classifies a failed write to the store.
+fn disk_error(error: StoreError) -> DiskError {
+    let StoreError::Disk(FailureKind::NoSpace, text) = error else {
+        return DiskError::Broken(error.to_string());
+    };
+    if rocksdb_resumes_after(&text) {
         DiskError::Full(text + UNKNOWN_OUTCOME)
     } else {
-        DiskError::Broken(text)
+        DiskError::NeedsReopen(text + UNKNOWN_OUTCOME)
     }
 }
 
@@ -587,9 +587,7 @@ fn disk_error(error: impl ToString) -> DiskError {
 /// requires a reopen.
 fn install_error(error: SnapshotError) -> DiskError {
     let text = error.to_string();
-    if matches!(error, SnapshotError::Full | SnapshotError::Interrupted)
-        || text.contains("No space left")
-    {
+    if error.is_disk_full() || matches!(error, SnapshotError::Interrupted) {
         DiskError::Full(text)
     } else {
         DiskError::Broken(text)
@@ -650,4 +648,29 @@ pub(crate) fn replay_until<F: FileSystem>(
     }
 
     Ok((end + 1).saturating_sub(first))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_and_exceeded_quota_are_not_fatal() {
+        for (cause, expected) in [
+            ("000009.sst: No space left on device", "retry"),
+            ("000008.log: No space left on device", "reopen"),
+            ("000009.sst: Disk quota exceeded", "reopen"),
+            ("000008.log: Disk quota exceeded", "reopen"),
+            ("000008.log: Input/output error", "exit"),
+        ] {
+            let status = format!("IO error: While appending to file: {cause}");
+            let error = StoreError::Disk(FailureKind::of_rocksdb(&status), status);
+            let reaction = match disk_error(error) {
+                DiskError::Full(_) => "retry",
+                DiskError::NeedsReopen(_) => "reopen",
+                DiskError::Broken(_) => "exit",
+            };
+            assert_eq!(reaction, expected, "{cause}");
+        }
+    }
 }

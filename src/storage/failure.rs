@@ -9,7 +9,8 @@ use rustix::io::Errno;
 pub enum FailureKind {
     /// The data is corrupt, incomplete or another cluster's. It has to be replaced.
     Corruption,
-    /// The operation can succeed once disk space is freed.
+    /// The operation can succeed once disk space is freed: the blocks, the inodes or a quota have
+    /// run out.
     NoSpace,
     /// The data may be intact: the error is due to permissions, a resource limit, another version's
     /// format or an unknown cause.
@@ -41,12 +42,7 @@ impl FailureKind {
             "Corruption" | "Invalid argument" | "NotFound" | "Not implemented" => {
                 FailureKind::Corruption
             }
-            // RocksDB's C API exposes an OS error only as its `strerror` text.
-            _ => FailureKind::of_matching_errno(|errno| {
-                let message = errno.to_string();
-                let text = message.split(" (os error").next();
-                text.is_some_and(|text| status.contains(text))
-            }),
+            _ => FailureKind::of_matching_errno(|errno| status.contains(&strerror(errno))),
         }
     }
 
@@ -64,4 +60,22 @@ impl FailureKind {
         let row = OS_ERRORS.into_iter().find(|(errno, _)| matches(*errno));
         row.map_or(FailureKind::Inaccessible, |(_, kind)| kind)
     }
+}
+
+/// Returns whether RocksDB accepts writes again by itself once there is space, given the text of a
+/// [`FailureKind::NoSpace`] error. It does so after a failed flush, but not after a failed append to
+/// its WAL (a `.log` file). It takes an exceeded quota for a broken disk.
+pub(crate) fn rocksdb_resumes_after(error: &str) -> bool {
+    let no_space = strerror(Errno::NOSPC);
+    error.contains(&no_space) && !error.contains(&format!(".log: {no_space}"))
+}
+
+/// Returns the text of an OS error, which is all of it that RocksDB's C API exposes.
+fn strerror(errno: Errno) -> String {
+    let message = errno.to_string();
+    message
+        .split(" (os error")
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }

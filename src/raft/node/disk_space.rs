@@ -8,7 +8,8 @@
 
 use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::ProposeError;
-use crate::storage::dir::{ballast, state_dir};
+use crate::storage::dir::ballast;
+use crate::storage::dir::space::{Allowance, FreeSpace, Unit};
 use crate::storage::store::shortage::Shortage;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -80,8 +81,8 @@ impl DiskSpace {
         }
 
         self.next_poll = now + POLL_INTERVAL;
-        match state_dir::free_bytes(&self.dir) {
-            Ok(free) => self.observe_free_bytes(free),
+        match FreeSpace::of(&self.dir, Allowance::Privileged) {
+            Ok(free) => self.observe_free_bytes(free.usable_bytes(), free.unit()),
             Err(error) => {
                 tracing::debug!(%error, "cannot determine free disk space");
                 false
@@ -91,7 +92,7 @@ impl DiskSpace {
 
     /// Restricts or resumes writes according to the free space. Returns whether the reported
     /// shortage has changed.
-    fn observe_free_bytes(&mut self, free: u64) -> bool {
+    fn observe_free_bytes(&mut self, free: u64, unit: Unit) -> bool {
         // A start on a full disk has used up the ballast, and the disk may well fill again.
         let has_room = free >= ballast::ROOM_BYTES;
         if has_room && !self.had_room {
@@ -110,11 +111,12 @@ impl DiskSpace {
         let shortage = (free < required).then_some(Shortage {
             free_mib: free >> 20,
             resume_mib: resume_at >> 20,
+            unit,
         });
 
         match (&shortage, &self.below_reserve) {
             (Some(_), None) => {
-                tracing::error!(free, dir = ?self.dir, "low disk space; rejecting new objects")
+                tracing::error!(free = free >> 20, %unit, dir = ?self.dir, "low disk space; rejecting new objects")
             }
             (None, Some(_)) => tracing::info!("disk space recovered; accepting all writes"),
             _ => {}
@@ -168,7 +170,7 @@ mod tests {
         let mut space = DiskSpace::new("/state".into(), 100 << 20, Instant::now());
         // Writes stop below the reserve of 100 MiB, and resume at a quarter above it.
         for (mib, restricted) in [(100, false), (99, true), (124, true), (125, false)] {
-            space.observe_free_bytes(mib << 20);
+            space.observe_free_bytes(mib << 20, Unit::Mebibytes);
             assert_eq!(space.error().is_some(), restricted, "{mib} MiB");
         }
     }
@@ -179,7 +181,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("raft")).unwrap();
         let mut space = DiskSpace::new(dir.path().into(), 96 << 20, Instant::now());
         for (mib, exists) in [(20, false), (130, false), (400, true)] {
-            space.observe_free_bytes(mib << 20);
+            space.observe_free_bytes(mib << 20, Unit::Mebibytes);
             assert_eq!(
                 dir.path().join("raft/BALLAST").exists(),
                 exists,
@@ -191,7 +193,7 @@ mod tests {
     #[test]
     fn proposals_are_accepted_until_a_write_fails() {
         let mut space = DiskSpace::new("/state".into(), 100, Instant::now());
-        space.observe_free_bytes(99);
+        space.observe_free_bytes(99, Unit::Mebibytes);
         assert!(space.restriction().error.is_none());
         space.observe_log(Some("full".into()));
         assert!(space.restriction().error.is_some());

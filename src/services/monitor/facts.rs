@@ -30,6 +30,7 @@ pub(super) struct Manager {
     /// The manager's clock, in Unix seconds.
     pub now: i64,
     pub disk_free_bytes: Option<u64>,
+    pub disk_free_inodes: Option<u64>,
     pub node_certificate: Option<Validity>,
     pub root_certificate: Option<Validity>,
     /// Whether the root CA key is encrypted with a passphrase that this manager does not have.
@@ -52,6 +53,7 @@ impl From<ManagerFacts> for Manager {
             status: facts.status.unwrap_or_default(),
             now: facts.unix_seconds,
             disk_free_bytes: facts.disk_free_bytes,
+            disk_free_inodes: facts.disk_free_inodes,
             node_certificate: facts.node_certificate,
             root_certificate: facts.root_certificate,
             lacks_root_passphrase: facts.lacks_root_passphrase,

@@ -73,8 +73,8 @@ pub(super) enum Kind {
     /// Warning, or critical if no write can succeed. A voter responds, but has stored none of the
     /// entries that it lacks for 30 seconds.
     FollowerLag,
-    /// Warning, or critical below 256 MiB. Less than 1 GiB is free, or old backups had to make room
-    /// for the last one.
+    /// Warning, or critical below 256 MiB. Less than 1 GiB is free, with each inode counted as at
+    /// most 1 MiB, or old backups had to make room for the last one.
     LowDisk,
     /// Warning. The last attempt, or its `--backup-command`, failed, or a backup has since been
     /// damaged.

@@ -53,7 +53,7 @@ use crate::services::model::cluster::default_cluster;
 use crate::services::rpc::admin::AdminService;
 use crate::services::rpc::dispatcher::Dispatcher;
 use crate::services::server::old_hosts::OldHosts;
-use crate::storage::dir::state_dir;
+use crate::storage::dir::space::{Allowance, FreeSpace};
 use crate::storage::{By, StoreError};
 use cache::Cache;
 pub use checks::evaluate_status;
@@ -279,11 +279,13 @@ impl FactSources {
         // A read error is ignored here, because the workload scan reports it.
         let networks = self.admin.store.view(|view| view.find::<Network>(By::All));
         let networks = networks.iter().flatten();
+        let free = FreeSpace::of(&self.admin.state_dir, Allowance::Unprivileged).ok();
 
         ManagerFacts {
             status: Some(self.admin.local_status()),
             unix_seconds: time::now().seconds,
-            disk_free_bytes: state_dir::available_bytes(&self.admin.state_dir).ok(),
+            disk_free_bytes: free.map(|free| free.bytes),
+            disk_free_inodes: free.and_then(|free| free.inodes),
             node_certificate: Some(Validity {
                 not_before,
                 not_after,

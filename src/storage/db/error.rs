@@ -53,6 +53,9 @@ pub enum DbError {
     /// A failed file operation outside RocksDB, such as creating a directory.
     #[error("{0}")]
     Files(String),
+    /// Such an operation that found the disk full.
+    #[error("{0}")]
+    NoSpace(String),
 }
 
 impl DbError {
@@ -65,6 +68,7 @@ impl DbError {
             | DbError::LostWrites(_)
             | DbError::TruncatedManifest(_)
             | DbError::CorruptTable { .. } => FailureKind::Corruption,
+            DbError::NoSpace(_) => FailureKind::NoSpace,
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
         }
     }
@@ -72,7 +76,10 @@ impl DbError {
 
 impl From<StateDirError> for DbError {
     fn from(error: StateDirError) -> DbError {
-        DbError::Files(error.to_string())
+        match error.kind() {
+            FailureKind::NoSpace => DbError::NoSpace(error.to_string()),
+            _ => DbError::Files(error.to_string()),
+        }
     }
 }
 

@@ -6,9 +6,10 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate};
 
 use super::state_dir::{self, StateDir, StateDirError};
+use crate::storage::failure::FailureKind;
 
 /// The name of the file in `raft/`.
 pub(super) const FILE_NAME: &str = "BALLAST";
@@ -31,16 +32,46 @@ pub(crate) fn reserve(dir: &Path) {
     let allocate = |file| Ok(fallocate(file, FallocateFlags::empty(), 0, BYTES)?);
     if let Err(error) = File::create(&path).and_then(allocate) {
         tracing::warn!(path = %path.display(), %error, "cannot reserve disk space");
+        // A failed allocation may keep the blocks that it got, which are the last of a quota.
+        let _ = fs::remove_file(&path);
     }
 }
 
 /// Fails unless `needed` bytes are free, even after giving up the file. RocksDB and raft-engine
 /// write while they open, and may abort the process if the disk is full at that point.
 pub(crate) fn require_space(dir: &StateDir, needed: u64) -> Result<(), StateDirError> {
-    if dir.free_bytes()? < needed && release(dir) {
+    if lacks_space(dir, needed) && release(dir) {
         tracing::warn!("disk is full; using the space that was held for this start");
     }
-    state_dir::require_free(dir.path(), needed)
+    check_space(dir.path(), needed)
+}
+
+/// Fails unless `needed` bytes can be written to `dir`.
+fn check_space(dir: &Path, needed: u64) -> Result<(), StateDirError> {
+    state_dir::require_free(dir, needed)?;
+
+    // Only an allocation reveals the quota of a user. The file has no name, so a crash leaves
+    // nothing behind. A file system that supports neither call is taken to have room.
+    let allocated = rustix::fs::open(
+        dir,
+        OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC,
+        Mode::WUSR,
+    )
+    .and_then(|file| {
+        let result = fallocate(&file, FallocateFlags::empty(), 0, needed);
+        // XFS frees the blocks of a closed file only in the background.
+        let _ = rustix::fs::ftruncate(&file, 0);
+        result
+    });
+    match allocated.map_err(|errno| StateDirError::io("write to", dir, errno.into())) {
+        Err(error) if error.kind() == FailureKind::NoSpace => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether the disk is known to be too full for `needed` more bytes.
+pub(crate) fn lacks_space(dir: &StateDir, needed: u64) -> bool {
+    check_space(dir.path(), needed).is_err_and(|error| error.kind() == FailureKind::NoSpace)
 }
 
 /// Returns the disk space that removing the file would free.

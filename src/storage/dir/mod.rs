@@ -5,5 +5,6 @@ pub mod files;
 pub(crate) mod quarantine;
 pub mod remedy;
 pub mod safety;
+pub mod space;
 pub mod staging;
 pub mod state_dir;

@@ -27,13 +27,13 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
 use super::files;
 use super::remedy::{PACKAGED_DIR, shell_word};
+use super::space::{Allowance, FreeSpace, Unit};
 use crate::storage::failure::FailureKind;
 
 const DIR_MODE: u32 = 0o700;
@@ -97,11 +97,15 @@ pub enum StateDirError {
     Interrupted(String),
     #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]
     OtherOwner { path: String, uid: u32 },
-    #[error("{free_mib} MiB are free at {path} and {needed_mib} MiB are needed; free some space")]
+    #[error(
+        "{free} {unit} are free at {path} and {needed} {unit} are needed; {remedy}",
+        remedy = unit.remedy()
+    )]
     NoSpace {
         path: String,
-        free_mib: u64,
-        needed_mib: u64,
+        free: u64,
+        needed: u64,
+        unit: Unit,
     },
     #[error("cannot {operation} {path}: {error}{advice}")]
     Io {
@@ -138,7 +142,9 @@ impl StateDirError {
     ) -> StateDirError {
         let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => "; run as the user who owns the state directory",
-            io::ErrorKind::StorageFull => "; free space on this file system",
+            _ if FailureKind::of_io(&error) == FailureKind::NoSpace => {
+                "; free space on this file system, and check its inodes and quota"
+            }
             io::ErrorKind::ReadOnlyFilesystem => "; mount the file system writable",
             _ => "",
         };
@@ -348,48 +354,36 @@ pub fn is_backup(path: &Path) -> bool {
     has(BACKUP_FILE) || (has("raft/db") && !has("LOCK") && !has("raft/log") && !has("raft/MARK"))
 }
 
-/// Returns the bytes that this process can still write to the file system of `path`.
-///
-/// By default, ext4 reserves 5% of its blocks for root, so a manager has room after a database has
-/// filled the disk. On other file systems, even root cannot use a block that is not "available".
+/// Returns the [usable bytes](FreeSpace::usable_bytes) that this process has on the file system of
+/// `path`.
 pub(crate) fn free_bytes(path: &Path) -> Result<u64, StateDirError> {
-    /// The most free blocks that ext4 keeps even from root; see `reserved_clusters` in the kernel's
-    /// Documentation/admin-guide/ext4.rst.
-    const EXT4_INTERNAL_BLOCKS: u64 = 4096;
-    /// Root in a user namespace, as in an unprivileged LXC container, cannot use those blocks.
-    static IS_HOST_ROOT: LazyLock<bool> = LazyLock::new(|| {
-        let is_mapped = fs::read_to_string("/proc/self/uid_map")
-            .is_ok_and(|map| map.split_whitespace().ne(["0", "0", "4294967295"]));
-        rustix::process::geteuid().is_root() && !is_mapped
-    });
-
-    let stats = statvfs(path)?;
-    let is_ext4 = || rustix::fs::statfs(path).is_ok_and(|fs| fs.f_type == libc::EXT4_SUPER_MAGIC);
-    let mut blocks = stats.f_bavail;
-    if *IS_HOST_ROOT && is_ext4() {
-        blocks = blocks.max(stats.f_bfree.saturating_sub(EXT4_INTERNAL_BLOCKS));
-    }
-    Ok(blocks.saturating_mul(stats.f_frsize))
+    Ok(free_space(path, Allowance::Privileged)?.usable_bytes())
 }
 
-/// Returns the bytes that any user can still write to the file system of `path`, as `df` shows.
-pub(crate) fn available_bytes(path: &Path) -> Result<u64, StateDirError> {
-    statvfs(path).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+/// Measures the file system of `path`.
+pub(crate) fn free_space(path: &Path, allowance: Allowance) -> Result<FreeSpace, StateDirError> {
+    FreeSpace::of(path, allowance)
+        .map_err(|error| StateDirError::io("query the free space of", path, error))
 }
 
-fn statvfs(path: &Path) -> Result<rustix::fs::StatVfs, StateDirError> {
-    rustix::fs::statvfs(path)
-        .map_err(|errno| StateDirError::io("query the free space of", path, errno.into()))
-}
-
-/// Fails unless `needed` bytes are available on the file system of `path`.
+/// Fails unless this process can write `needed` bytes to the file system of `path`.
 pub(crate) fn require_free(path: &Path, needed: u64) -> Result<(), StateDirError> {
-    let free = free_bytes(path)?;
-    if free < needed {
+    require_allowed(path, needed, Allowance::Privileged)
+}
+
+/// Fails unless `allowance` covers `needed` bytes on the file system of `path`.
+pub(crate) fn require_allowed(
+    path: &Path,
+    needed: u64,
+    allowance: Allowance,
+) -> Result<(), StateDirError> {
+    let free = free_space(path, allowance)?;
+    if free.usable_bytes() < needed {
         return Err(StateDirError::NoSpace {
             path: path.display().to_string(),
-            free_mib: free >> 20,
-            needed_mib: needed.div_ceil(1 << 20),
+            free: free.usable_bytes() >> 20,
+            needed: needed.div_ceil(1 << 20),
+            unit: free.unit(),
         });
     }
     Ok(())

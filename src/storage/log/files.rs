@@ -90,6 +90,10 @@ impl RandomAccess for DiskFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize> {
         fail_point!("log::write::no_space", |_| Err(no_space()));
+        fail_point!(
+            "log::write::quota",
+            |_| Err(rustix::io::Errno::DQUOT.into())
+        );
         fail_point!("log::write::short", |_| {
             // Half of the bytes get through before the disk is full.
             self.file.write_all_at(&bytes[..bytes.len() / 2], offset)?;

@@ -937,7 +937,7 @@ impl RaftLog {
 
     fn engine_error(&self, operation: &'static str, error: &raft_engine::Error) -> LogError {
         match error {
-            raft_engine::Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => {
+            raft_engine::Error::Io(io) if FailureKind::of_io(io) == FailureKind::NoSpace => {
                 LogError::NoSpace {
                     dir: self.dir.display().to_string(),
                     reason: io.to_string(),

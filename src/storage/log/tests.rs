@@ -448,7 +448,11 @@ mod failpoints {
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
         let mut log = fixture.log_with_entries(9);
-        for failpoint in ["log::write::no_space", "log::write::short"] {
+        for failpoint in [
+            "log::write::no_space",
+            "log::write::quota",
+            "log::write::short",
+        ] {
             fail::cfg(failpoint, "return").unwrap();
             let last = log.last_index();
             for _ in 0..3 {

@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::storage::StoreError;
 use crate::storage::db::DbError;
 use crate::storage::dir::state_dir::StateDirError;
+use crate::storage::failure::FailureKind;
 
 /// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +23,18 @@ pub enum SnapshotError {
     Db(#[from] DbError),
     #[error(transparent)]
     Dir(#[from] StateDirError),
+}
+
+impl SnapshotError {
+    pub(crate) fn is_disk_full(&self) -> bool {
+        match self {
+            SnapshotError::Full => true,
+            SnapshotError::Store(StoreError::Disk(kind, _)) => *kind == FailureKind::NoSpace,
+            SnapshotError::Db(error) => error.kind() == FailureKind::NoSpace,
+            SnapshotError::Dir(error) => error.kind() == FailureKind::NoSpace,
+            _ => false,
+        }
+    }
 }
 
 pub(crate) fn corrupt(reason: impl ToString) -> SnapshotError {

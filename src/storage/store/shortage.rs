@@ -10,6 +10,7 @@
 //!    they concern the nodes and tasks that exist, and no container stops without them.
 
 use crate::storage::ProposeError;
+use crate::storage::dir::space::Unit;
 
 /// Room for some thousand changes of tasks, in the raft log and in the database.
 const FLOOR_MIB: u64 = 8;
@@ -20,6 +21,8 @@ pub(crate) struct Shortage {
     pub free_mib: u64,
     /// The free space at which the shortage ends.
     pub resume_mib: u64,
+    /// The resource that is short. Both figures count an inode as 1 MiB.
+    pub unit: Unit,
 }
 
 impl Shortage {
@@ -29,18 +32,20 @@ impl Shortage {
 
     /// Returns the error of a write that the shortage rules out.
     pub(crate) fn refusal(self) -> ProposeError {
+        let unit = self.unit;
         let limit = if self.is_below_floor() {
             format!(
-                "until it has {FLOOR_MIB} MiB no task is created, and services can only be \
+                "until it has {FLOOR_MIB} {unit} no task is created, and services can only be \
                  removed, stopped or scaled down"
             )
         } else {
-            format!("new objects need {} MiB", self.resume_mib)
+            format!("new objects need {} {unit}", self.resume_mib)
         };
         ProposeError::DiskFull(format!(
-            "the manager's state directory has {} MiB free, and {limit}; free some space there, or \
+            "the manager's state directory has {} {unit} free, and {limit}; {} there, or \
              remove unused objects and run `swarmctl cluster update --history-size 1m`",
-            self.free_mib
+            self.free_mib,
+            unit.remedy()
         ))
     }
 }

@@ -108,6 +108,11 @@ pub enum ManagerRemedy {
     )]
     FreeSpace { manager: String },
     #[strum(
+        to_string = "delete unused files on the disk of its state directory; `df -i` there shows \
+                     the free inodes"
+    )]
+    FreeInodes,
+    #[strum(
         to_string = "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
     )]
     Repair { addr: String },

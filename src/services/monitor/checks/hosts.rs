@@ -6,6 +6,7 @@ use crate::api::findings::Severity::{self, Critical, Note, Warning};
 use crate::services::model::remedy::{ManagerRemedy, Remedy};
 use crate::services::monitor::facts::Manager;
 use crate::services::monitor::kinds::Kind;
+use crate::storage::dir::space::{FreeSpace, Unit};
 
 const DISK_WARNING_BYTES: u64 = 1 << 30;
 /// Backups fail below this much free space. New objects are refused below 96 MiB.
@@ -49,16 +50,28 @@ pub(super) fn check_store(checks: &mut Checks<'_>) {
 
 pub(super) fn check_disk(checks: &mut Checks<'_>, manager: &Manager) {
     let name = checks.facts.node_name(&manager.status.node_id);
-    if let Some(free) = manager.disk_free_bytes
-        && free < DISK_WARNING_BYTES
-    {
-        let message = format!("manager {name} has {} MiB of disk space left", free >> 20);
-        let severity = critical_if(free < DISK_CRITICAL_BYTES);
-        let fix = [ManagerRemedy::FreeSpace {
-            manager: name.into(),
-        }];
-        checks.add(Kind::LowDisk, severity, name, message, fix);
+    let space = FreeSpace {
+        bytes: manager.disk_free_bytes.unwrap_or(u64::MAX),
+        inodes: manager.disk_free_inodes,
+        ..FreeSpace::default()
+    };
+    let free = space.usable_bytes();
+    if free >= DISK_WARNING_BYTES {
+        return;
     }
+
+    let (unit, fix) = match space.unit() {
+        Unit::Mebibytes => (
+            "MiB of disk space",
+            ManagerRemedy::FreeSpace {
+                manager: name.into(),
+            },
+        ),
+        Unit::Inodes => ("inodes", ManagerRemedy::FreeInodes),
+    };
+    let message = format!("manager {name} has {} {unit} left", free >> 20);
+    let severity = critical_if(free < DISK_CRITICAL_BYTES);
+    checks.add(Kind::LowDisk, severity, name, message, [fix]);
 }
 
 pub(super) fn check_host(checks: &mut Checks<'_>, manager: &Manager) {
