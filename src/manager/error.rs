@@ -6,7 +6,6 @@ use super::join::JoinGroupError;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::start_mode::StartError;
 use crate::raft::{ForceError, RaftError};
-use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
 use crate::storage::db::DbError;
@@ -39,8 +38,6 @@ pub enum ManagerError {
     Control(#[from] ControlSocketError),
     #[error(transparent)]
     Serve(#[from] ServeError),
-    #[error(transparent)]
-    Monitoring(#[from] BindError),
     #[error("joining failed at stage {stage}: {0}", stage = JoinStage::RaftJoin)]
     Join(#[from] JoinGroupError),
     /// An error, and the next command to run on this host.

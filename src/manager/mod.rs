@@ -84,9 +84,9 @@ impl Manager {
         let started_at = Instant::now();
         let unlock_key = initial_unlock_key(&config)?;
 
-        // Bind first, so that a busy port fails the start before the group admits this member.
+        // Bind first, so that a busy socket fails the start before the group admits this member.
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
-        let monitoring = Listeners::bind(config.metrics, config.ui).await?;
+        let monitoring = Listeners::bind(config.metrics, config.ui).await;
         let started = start_member(&config, request).await?;
 
         let mut tasks = TaskSet::default();

@@ -162,10 +162,7 @@ impl LockedServer {
         let notify = collector.clone().notify();
         let notifications = tokio::spawn(cancel.clone().run_until_cancelled_owned(notify));
         let monitoring = tokio::spawn(async move {
-            match binding.await {
-                Ok(listeners) => listeners.serve(collector, cancel).await,
-                Err(error) => tracing::warn!(%error, "cannot serve monitoring while locked"),
-            }
+            binding.await.serve(collector, cancel).await;
         });
 
         tracing::warn!(

@@ -304,7 +304,7 @@ autolock() {
 
 advice() {
     install
-    step "a metrics port that is taken stops init before anything changes"
+    step "a metrics port that is taken is a finding, and does not stop init"
     engine_flags --metrics-addr 127.0.0.1:9323 --experimental
     echo 'listen-metrics = "127.0.0.1:9323"' >$config
     swarmd-pair enable >/dev/null

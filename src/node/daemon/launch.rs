@@ -76,7 +76,6 @@ impl Launch {
             self.advertise_by_default(addresses::preferred_interface(bridges));
         }
         self.check_advertise_addr()?;
-        self.check_monitoring_ports()?;
 
         self.config.keys.autolock |= cluster.autolock;
         let network = &mut self.config.network;
@@ -143,7 +142,6 @@ impl Launch {
         }
         JoinToken::parse(&token).map_err(|error| Error::internal(error.to_string()))?;
 
-        self.check_monitoring_ports()?;
         self.config.join_token = Some(token);
         match find_manager(managers).await? {
             Some((manager, source)) => self.use_manager(manager, source)?,
@@ -189,23 +187,6 @@ impl Launch {
         result
             .inspect_err(|error| tracing::warn!(%error, "cannot withdraw from the cluster"))
             .is_ok()
-    }
-
-    /// Fails if a port is taken. The manager would notice only after the cluster has admitted it.
-    fn check_monitoring_ports(&self) -> Result<()> {
-        for (flag, addr) in [
-            ("listen-metrics", self.config.metrics),
-            ("listen-ui", self.config.ui),
-        ] {
-            if let Some(addr) = addr
-                && let Err(error) = std::net::TcpListener::bind(addr)
-            {
-                return Err(Error::unavailable(format!(
-                    "cannot listen on {addr}: {error}; change {flag} and restart swarmd"
-                )));
-            }
-        }
-        Ok(())
     }
 
     fn set_node_options(&mut self, node: NodeOptions) -> Result<()> {

@@ -45,6 +45,8 @@ pub(super) struct Manager {
     pub missing_plugins: BTreeMap<String, String>,
     /// `None` if it has no receiver of notifications.
     pub notify: Option<NotifyStatus>,
+    /// The error of each monitoring port that cannot be bound, by the name of its setting.
+    pub listen_errors: BTreeMap<String, String>,
 }
 
 impl From<ManagerFacts> for Manager {
@@ -63,6 +65,7 @@ impl From<ManagerFacts> for Manager {
             old_hosts: facts.old_hosts,
             missing_plugins: facts.missing_plugins,
             notify: facts.notify,
+            listen_errors: facts.listen_errors,
         }
     }
 }

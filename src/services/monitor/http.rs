@@ -1,6 +1,5 @@
 //! The HTTP servers for `/metrics` and `/healthz`, and for the status page.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
@@ -31,6 +30,8 @@ use crate::storage::metrics::registered;
 const CONNECTIONS_MAX: usize = 64;
 /// Time allowed for the one request and response of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval between attempts to bind a port.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between walks of the state directory.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -41,29 +42,23 @@ pub(super) static STATE_BYTES: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     ))
 });
 
-#[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address} for {purpose}: {source}")]
-pub struct BindError {
-    address: SocketAddr,
-    purpose: &'static str,
-    source: io::Error,
-}
-
-/// The bound monitoring ports.
+/// The configured monitoring ports.
 pub(crate) struct Listeners {
-    metrics: Option<TcpListener>,
-    status_page: Option<TcpListener>,
+    metrics: Option<Port>,
+    status_page: Option<Port>,
 }
 
 impl Listeners {
+    /// Binds the ports that are free. [`Listeners::serve`] waits for the others: if a service has
+    /// taken a port during a restart, only a running manager can remove that service.
     pub(crate) async fn bind(
         metrics: Option<SocketAddr>,
         status_page: Option<SocketAddr>,
-    ) -> Result<Listeners, BindError> {
-        Ok(Listeners {
-            metrics: bind(metrics, "metrics").await?,
-            status_page: bind(status_page, "the status page").await?,
-        })
+    ) -> Listeners {
+        Listeners {
+            metrics: Port::bind("listen-metrics", metrics).await,
+            status_page: Port::bind("listen-ui", status_page).await,
+        }
     }
 
     /// Serves the configured ports until cancelled.
@@ -72,7 +67,9 @@ impl Listeners {
         let state = Arc::downgrade(&collector);
 
         let metrics = async {
-            if let Some(listener) = self.metrics {
+            if let Some(port) = self.metrics
+                && let Some(listener) = cancel.run_until_cancelled(port.wait(&collector)).await
+            {
                 crate::storage::metrics::register();
                 crate::raft::metrics::register();
                 let router = Router::new()
@@ -86,7 +83,9 @@ impl Listeners {
         };
 
         let status_page = async {
-            if let Some(listener) = self.status_page {
+            if let Some(port) = self.status_page
+                && let Some(listener) = cancel.run_until_cancelled(port.wait(&collector)).await
+            {
                 serve(listener, page_router().with_state(state.clone()), &cancel).await;
             }
         };
@@ -95,21 +94,54 @@ impl Listeners {
     }
 }
 
-async fn bind(
-    address: Option<SocketAddr>,
-    purpose: &'static str,
-) -> Result<Option<TcpListener>, BindError> {
-    let Some(address) = address else {
-        return Ok(None);
-    };
-    TcpListener::bind(address)
-        .await
-        .map(Some)
-        .map_err(|source| BindError {
+/// A monitoring port, which may not be bound yet.
+struct Port {
+    setting: &'static str,
+    address: SocketAddr,
+    listener: Option<TcpListener>,
+}
+
+impl Port {
+    /// Tries once to bind the port. Returns `None` if it is not configured.
+    async fn bind(setting: &'static str, address: Option<SocketAddr>) -> Option<Port> {
+        let address = address?;
+        let listener = TcpListener::bind(address).await.ok();
+        Some(Port {
+            setting,
             address,
-            purpose,
-            source,
+            listener,
         })
+    }
+
+    /// Waits until the port is bound. Meanwhile, doctor reports the error.
+    async fn wait(self, collector: &Collector) -> TcpListener {
+        let Port {
+            setting,
+            address,
+            listener,
+        } = self;
+        if let Some(listener) = listener {
+            return listener;
+        }
+
+        let errors = &collector.listen_errors;
+        loop {
+            match TcpListener::bind(address).await {
+                Ok(listener) => {
+                    tracing::info!(setting, %address, "monitoring port bound");
+                    errors.lock().remove(setting);
+                    return listener;
+                }
+                Err(error) => {
+                    let text = format!("cannot listen on {address}: {error}");
+                    if errors.lock().insert(setting.to_owned(), text).is_none() {
+                        tracing::warn!(setting, %address, %error, "cannot bind monitoring port; will retry");
+                    }
+                }
+            }
+            tokio::time::sleep(BIND_RETRY_INTERVAL).await;
+        }
+    }
 }
 
 async fn serve(mut listener: TcpListener, router: Router, cancel: &CancellationToken) {
@@ -278,10 +310,9 @@ mod tests {
     // A locked manager serves metrics too. Once unlocked, it starts only after that server stops.
     #[tokio::test]
     async fn stalled_client_does_not_block_shutdown() {
-        let listeners = Listeners::bind("127.0.0.1:0".parse().ok(), None)
-            .await
-            .unwrap();
-        let address = listeners.metrics.as_ref().unwrap().local_addr().unwrap();
+        let listeners = Listeners::bind("127.0.0.1:0".parse().ok(), None).await;
+        let port = listeners.metrics.as_ref().unwrap();
+        let address = port.listener.as_ref().unwrap().local_addr().unwrap();
         let cancel = CancellationToken::new();
         let collector = Collector::locked(Default::default(), Vec::new(), /* notifier */ None);
         let serving = tokio::spawn(listeners.serve(collector.clone(), cancel.clone()));

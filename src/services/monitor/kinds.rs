@@ -70,6 +70,9 @@ pub(super) enum Kind {
     /// node can join or renew its certificate while that manager leads.
     #[strum(serialize = "manager_unhealthy")]
     RootPassphraseMissing,
+    /// Warning. A manager cannot bind `listen-metrics` or `listen-ui`, and keeps trying.
+    #[strum(serialize = "manager_unhealthy")]
+    MonitoringPortTaken,
     /// Warning, or critical if no write can succeed. A voter responds, but has stored none of the
     /// entries that it lacks for 30 seconds.
     FollowerLag,
@@ -277,6 +280,7 @@ mod tests {
             Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),
+            Kind::MonitoringPortTaken => NoCommand("the operator chooses which port to change"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => NoCommand("it depends on the Engine's error"),
             Kind::PluginBypassed => NoCommand("the operator chooses the users' roles"),

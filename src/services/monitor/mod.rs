@@ -91,6 +91,8 @@ pub(crate) struct Collector {
     /// The connections on which the other managers last answered, by address. Notifications ask
     /// every few seconds, and a TLS handshake each time would cost more traffic than the answer.
     peer_channels: Mutex<BTreeMap<String, Channel>>,
+    /// The error of each monitoring port that cannot be bound, by the name of its setting.
+    listen_errors: Mutex<BTreeMap<String, String>>,
     manager_facts: Cache<ManagerFacts>,
     missing_plugins: Cache<BTreeMap<String, String>>,
     workload: Cache<Result<Arc<WorkloadFacts>, StoreError>>,
@@ -130,6 +132,7 @@ impl Collector {
             notifier,
             host: Arc::default(),
             peer_channels: Mutex::default(),
+            listen_errors: Mutex::default(),
             manager_facts: Cache::new(),
             missing_plugins: Cache::new(),
             workload: Cache::new(),
@@ -193,7 +196,12 @@ impl Collector {
         };
 
         let notify = self.notifier.as_deref().map(Notifier::status);
-        ManagerFacts { notify, ..facts }
+        let listen_errors = self.listen_errors.lock().clone();
+        ManagerFacts {
+            notify,
+            listen_errors,
+            ..facts
+        }
     }
 
     /// Collects the facts that need no other manager.
@@ -302,6 +310,7 @@ impl FactSources {
             old_hosts: self.old_hosts.callers(),
             missing_plugins: BTreeMap::new(),
             notify: None,
+            listen_errors: BTreeMap::new(),
             services_sharing_addresses: self
                 .allocator
                 .services_sharing_addresses(&self.admin.store),

@@ -75,21 +75,17 @@ async fn unreachable_nodes_do_not_become_voters() {
 
 /// Workers do not serve metrics, so the port conflict appears only on promotion.
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_port_conflict_does_not_lose_quorum() {
+async fn metrics_port_conflict_does_not_stop_a_promotion() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let metrics_addr = listener.local_addr().unwrap().to_string();
     let first = Swarmd::start(&[]);
     let mut second = join_worker(&first, &["--listen-metrics", &metrics_addr]);
     first.ctl(&["node", "promote", &id_of(&second)]);
-    second.wait_line("for metrics");
-    create_config(&first, "meanwhile").await;
-    assert_eq!(
-        status(&first)["members"].as_array().map(Vec::len),
-        Some(1),
-        "the node must not join while its metrics port is taken"
-    );
-    drop(listener);
-    wait_converged(&[first, second]);
+    second.wait_line("cannot bind monitoring port");
+
+    let nodes = [first, second];
+    wait_converged(&nodes);
+    create_config(&nodes[0], "meanwhile").await;
 }
 
 /// The returning member's raft log lacks the entry that added the current leader.

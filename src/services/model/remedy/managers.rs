@@ -191,6 +191,11 @@ pub enum ManagerRemedy {
     #[strum(to_string = "repair the receiver, then run `swarmctl doctor --notify-test` there")]
     RepairReceiver,
     #[strum(
+        to_string = "free that port, or change {setting} in /etc/swarmd/swarmd.toml there and run \
+                     `systemctl reload swarmd`"
+    )]
+    FreeMonitoringPort { setting: String },
+    #[strum(
         to_string = "run `chmod 600 /etc/swarmd/swarmd.toml`, copy their notify settings to that \
                      file and reload swarmd, then run `swarmctl doctor --notify-test` there"
     )]

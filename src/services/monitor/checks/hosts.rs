@@ -132,6 +132,17 @@ pub(super) fn check_notifications(checks: &mut Checks<'_>, manager: &Manager) {
     checks.add(Kind::NotifyFailed, Warning, name, message, [action]);
 }
 
+pub(super) fn check_monitoring_ports(checks: &mut Checks<'_>, manager: &Manager) {
+    let name = checks.facts.node_name(&manager.status.node_id);
+    for (setting, error) in &manager.listen_errors {
+        let message = format!("manager {name}: {setting}: {error}");
+        let fix = [ManagerRemedy::FreeMonitoringPort {
+            setting: setting.clone(),
+        }];
+        checks.add(Kind::MonitoringPortTaken, Warning, name, message, fix);
+    }
+}
+
 pub(super) fn check_root_passphrase(checks: &mut Checks<'_>, manager: &Manager) {
     if !manager.lacks_root_passphrase {
         return;
