@@ -33,6 +33,7 @@ use swarm_manager::storage::backup;
 use swarm_manager::storage::backup::throttle::IoThrottle;
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::db::{ColumnFamily, Db};
+use swarm_manager::storage::dir::space::Allowance;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::{By, RaftStoreOptions, RaftStores, Store, StoreError};
 
@@ -382,6 +383,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         directory: &directory,
         passphrase: None,
         live_state_dir: Some(dir),
+        allowance: Allowance::Privileged,
     };
     let mut throttle = IoThrottle::new(store.clone());
     let on_progress = &mut |_| {

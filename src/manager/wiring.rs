@@ -383,13 +383,11 @@ fn start_admin(
     let backup_parts = BackupParts {
         options: config.backups.clone(),
         epoch: started.directory.epoch().id,
-        state_dir: config.state_dir.clone(),
+        state_dir: config.state_dir.view(),
         cluster_id: credentials.cluster_id().to_owned(),
         node_id: credentials.node_id().to_owned(),
         address: config.advertise.to_string(),
         security: security.clone(),
-        store: store.clone(),
-        member: member.clone(),
     };
 
     let diagnostics = Diagnostics {
@@ -409,7 +407,7 @@ fn start_admin(
         state_dir: config.state_dir.path().to_owned(),
         store: store.clone(),
         dek_rotator,
-        backups: Backups::start(backup_parts, tasks),
+        backups: Backups::start(backup_parts, store.clone(), member.clone(), tasks),
         root_key: RootKeyService::new(store.clone(), security.clone()),
         consistency: ConsistencyCheck::new(group.clone(), security.clone(), state_hashes),
         liveness: Liveness::start(member.clone(), store.clone(), tasks),

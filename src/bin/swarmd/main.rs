@@ -19,6 +19,7 @@ mod settings;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser as _};
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,6 +37,9 @@ use swarm_manager::storage::dir::state_dir::StateDir;
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
 const EXIT_USAGE: u8 = 2;
+/// The time for which a stopped node waits for its remaining blocking calls. One that hangs, as on
+/// Docker's disk, must not keep the process alive.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To get one, run `swarmctl cluster \
      tokens` or `swarmctl token create` on a manager.";
 
@@ -126,7 +130,8 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     let request = cli.node.force_new_cluster.then_some(RecoveryRequest::Flag);
     let configs = settings::load(cli.node, cli.backups, cli.keys.autolock);
     if cli.check_config {
-        return Ok(configs.map_or_else(usage_error, |_| ExitCode::SUCCESS));
+        let checked = configs.and_then(|(_, config)| settings::check_optional_files(&config));
+        return Ok(checked.map_or_else(usage_error, |()| ExitCode::SUCCESS));
     }
     let (mut daemon, mut config) = configs?;
 
@@ -142,7 +147,11 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     let runtime = runtime::build()?;
     let raft_runtime = runtime::build_for_raft()?;
     config.raft_runtime = Some(raft_runtime.handle().clone());
-    runtime.block_on(run_node(daemon, config, request, cli.keys))
+    let result = runtime.block_on(run_node(daemon, config, request, cli.keys));
+
+    drop(raft_runtime);
+    runtime.shutdown_timeout(EXIT_TIMEOUT);
+    result
 }
 
 /// Sends logs to standard error. `RUST_LOG` overrides the level.

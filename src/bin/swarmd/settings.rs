@@ -43,6 +43,15 @@ pub fn load(
     Ok((daemon, node))
 }
 
+/// Checks the files that only backups need. A reload refuses a mistyped name, but a start must not
+/// depend on a file that may be on a missing mount.
+pub fn check_optional_files(config: &NodeConfig) -> anyhow::Result<()> {
+    if let Some(path) = &config.backups.passphrase_file {
+        read_passphrase(path)?;
+    }
+    Ok(())
+}
+
 /// Describes a Docker API socket.
 pub fn api_socket(setting: ListenerSetting, group: Option<&str>) -> anyhow::Result<ApiSocket> {
     if let ListenAddress::Tcp(_, files) = &setting.address {
@@ -164,10 +173,6 @@ fn backup_options(flags: BackupFlags, is_paired: bool) -> anyhow::Result<BackupO
     let absolute = |path: PathBuf| {
         std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
     };
-    if let Some(path) = &flags.backup_passphrase_file {
-        // Fail at startup rather than at the first backup.
-        read_passphrase(path)?;
-    }
 
     Ok(BackupOptions {
         interval: (flags.backup_dir.is_some() && !interval.is_zero()).then_some(interval),

@@ -1,7 +1,7 @@
 //! Online backups, on demand and on a schedule.
 //!
-//! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
-//! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) together with the
+//! Each manager backs up its own state on a low-priority thread, while writes continue.
+//! It takes a RocksDB checkpoint (hard links under `raft/backup`) together with the
 //! keys that decrypt it, copies both to the destination, verifies the copy, and only then gives it
 //! its final name. After a scheduled backup, the oldest scheduled ones are pruned. A pair also
 //! keeps a [`mirror`] of its newest backup.
@@ -13,7 +13,8 @@
 //!
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
 //! is also logged and retried. So is a failed `--backup-command`; see `command`. Damage that a
-//! backup suffers later is found by `scrub`.
+//! backup suffers later is found by `scrub`. Any path outside the state directory may hang, and is
+//! therefore used only through `workers`.
 
 mod command;
 mod layout;
@@ -22,18 +23,20 @@ mod scrub;
 mod stopped;
 mod unprotected;
 mod unsaved;
+mod workers;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 use crate::api::admin::RestorePhase;
+use crate::api::ids::new_id;
 use crate::api::types::Service;
 use crate::identity::pki::cert::sha256;
 use crate::identity::{SecurityConfig, UnlockKey};
@@ -42,7 +45,7 @@ use crate::runtime::{TaskSet, blocking, sleep_aligned};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::{Row, each_change_from};
 use crate::services::model::restore;
-use crate::storage::backup::throttle::{self, IoThrottle};
+use crate::storage::backup::throttle::IoThrottle;
 use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
     Step, mirror,
@@ -51,14 +54,17 @@ use crate::storage::db::DbError;
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::safety::Marker;
-use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_free};
-use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
+use crate::storage::dir::space::Allowance;
+use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_allowed};
+use crate::storage::{Interest, ReadTx, RecordTable, Store, Table};
 use command::{CommandError, CommandRunner, Ticket};
 use scrub::Scrubber;
+use workers::{Job, Worker, Workers};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
+pub use workers::WorkerError;
 
-/// Directory under `raft/` that holds the checkpoint during a backup.
+/// Directory under `raft/` that holds the checkpoint of each backup in progress.
 const STAGING_DIR: &str = "backup";
 /// Interval for noticing the end of a join, a change of the wall clock, or a key rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,8 +75,8 @@ const PAUSE_FACTOR: u32 = 50;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time between a change and its backup. One act, such as a join, consists of several changes.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// Time for which a backup waits for the one in progress.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval for noticing, during a stop, that the store was released.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval for noticing that unprotected backups were removed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing new ones, as in a directory that was mounted late.
@@ -103,8 +109,6 @@ pub struct BackupOptions {
 /// An error creating a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupFailure {
-    #[error("another backup is in progress; try again when it has finished")]
-    Busy,
     #[error("no backup directory: specify one, or start swarmd with --backup-dir")]
     NoDirectory,
     #[error("the backup directory {0} must be an absolute path")]
@@ -129,8 +133,8 @@ pub enum BackupFailure {
     /// The state of a stopped node is unreadable.
     #[error("cannot back up the state: {0}; `swarm-db verify` names the remedy")]
     Unusable(String),
-    #[error("cannot start a thread for the backup: {0}")]
-    Thread(std::io::Error),
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
     #[error(transparent)]
     Command(#[from] CommandError),
     #[error(transparent)]
@@ -140,7 +144,8 @@ pub enum BackupFailure {
 /// The backup status of this manager.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BackupState {
-    pub running: bool,
+    /// The number of backups that are being written, each to another directory.
+    pub running: usize,
     /// The latest complete backup in the default directory.
     pub newest: Option<backup::BackupHeader>,
     /// Error and Unix time of the last attempt, or else of the last command, if that failed.
@@ -173,27 +178,47 @@ enum Trigger {
     Schedule(Duration),
 }
 
+impl Trigger {
+    /// Returns the space that the backup may use. An operator may need a backup precisely because
+    /// the disk is full, but the schedule must not take the last space of the host's containers.
+    fn allowance(self) -> Allowance {
+        match self {
+            Trigger::Request => Allowance::Privileged,
+            Trigger::Schedule(_) => Allowance::Unprivileged,
+        }
+    }
+}
+
 /// The dependencies of [`Backups`].
 pub(crate) struct BackupParts {
     pub options: BackupOptions,
-    pub state_dir: Arc<StateDir>,
+    /// A view, because a worker that hangs must not keep the directory locked.
+    pub state_dir: StateDir,
     pub cluster_id: String,
     pub node_id: String,
     /// This manager's advertised address.
     pub address: String,
     pub security: Arc<SecurityConfig>,
-    pub store: Store,
-    /// This manager's raft member.
-    pub member: Handle,
     /// The ID of the recovery epoch, which changes with each forced recovery.
     pub epoch: u64,
+}
+
+/// The dependencies that must be released when the manager stops.
+struct Live {
+    store: Store,
+    /// This manager's raft member.
+    member: Handle,
 }
 
 /// The backup service of a manager.
 pub(crate) struct Backups {
     parts: BackupParts,
-    /// Held while a backup is written.
-    backup_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Weak, because a worker that hangs keeps this service after the manager has stopped.
+    live: Weak<Live>,
+    workers: Workers,
+    tidied: Once,
+    /// Held while a backup changes the entries of the state directory that all backups share.
+    shared_files: Mutex<()>,
     state: Mutex<BackupState>,
     command: Option<CommandRunner>,
     unsaved: Mutex<unsaved::Unsaved>,
@@ -205,12 +230,21 @@ pub(crate) struct Backups {
 impl Backups {
     /// Creates the service and starts the scheduled backups, if they are configured.
     /// Shutting down `tasks` cancels any backup, and waits until it has released the store.
-    pub(crate) fn start(parts: BackupParts, tasks: &mut TaskSet) -> Arc<Backups> {
+    pub(crate) fn start(
+        parts: BackupParts,
+        store: Store,
+        member: Handle,
+        tasks: &mut TaskSet,
+    ) -> Arc<Backups> {
+        let live = Arc::new(Live { store, member });
         let script = parts.options.command.clone();
         let backups = Arc::new(Backups {
             command: script.map(|script| CommandRunner::new(script, &parts.state_dir)),
             parts,
-            backup_lock: Arc::default(),
+            live: Arc::downgrade(&live),
+            workers: Workers::default(),
+            tidied: Once::new(),
+            shared_files: Mutex::default(),
             state: Mutex::default(),
             unsaved: Mutex::default(),
             changed: tokio::sync::Notify::new(),
@@ -220,16 +254,30 @@ impl Backups {
         let service = backups.clone();
         tasks.spawn("backups", |stop| async move {
             let run = futures::future::join5(
-                service.run_schedule(),
+                service.run_schedule(&live),
                 service.run_commands(),
                 service.catch_up_mirror(),
                 service.watch_unprotected(),
-                service.watch_damage(),
+                futures::future::join(
+                    service.watch_damage(Job::Scrub),
+                    service.watch_damage(Job::ScrubMirror),
+                ),
             );
             stop.run_until_cancelled(run).await;
-            drop(service.backup_lock.lock().await);
+
+            service.workers.drain().await;
+            drop(live);
+            while service.live.strong_count() > 0 {
+                sleep(RELEASE_INTERVAL).await;
+            }
         });
         backups
+    }
+
+    /// Returns the store and the member, unless the manager has stopped. A stop waits for the
+    /// result to be dropped, so drop it before using any path outside the state directory.
+    fn live(&self) -> Result<Arc<Live>, BackupError> {
+        self.live.upgrade().ok_or(BackupError::Cancelled)
     }
 
     pub(crate) fn options(&self) -> &BackupOptions {
@@ -238,6 +286,13 @@ impl Backups {
 
     pub(crate) fn state(&self) -> BackupState {
         let mut state = self.state.lock().clone();
+        if let Some(error) = self.find_hang(&[Job::Backup, Job::List, Job::Scrub]) {
+            state.error = Some((error.to_string(), unix_now()));
+        }
+        if let Some(error) = self.find_hang(&[Job::Mirror, Job::ScrubMirror]) {
+            state.mirror_error = Some(error.to_string());
+        }
+
         if state.error.is_none() {
             state.error = self.command.as_ref().and_then(CommandRunner::error);
         }
@@ -245,6 +300,19 @@ impl Backups {
             state.mirror_error = Some("its copy is damaged".to_owned());
         }
         state
+    }
+
+    /// Returns the error of the first of `jobs` that hangs for the default directory.
+    fn find_hang(&self, jobs: &[Job]) -> Option<WorkerError> {
+        let directory = self.options().directory.as_ref()?;
+        jobs.iter()
+            .find_map(|job| self.workers.check(*job, directory).err())
+    }
+
+    /// Lists the backups in `directory`, oldest first.
+    pub(crate) async fn list(&self, directory: &Path) -> Result<Vec<ListedBackup>, BackupFailure> {
+        let list = |worker: &Worker| backup::list(worker.directory());
+        Ok(self.workers.run(Job::List, directory, list).await??)
     }
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
@@ -256,7 +324,10 @@ impl Backups {
     /// Returns whether the schedule waits for the end of a restore. The operator may have restored
     /// the wrong backup, and a backup of that state would then pass for the newest.
     pub(crate) fn is_paused(&self) -> bool {
-        let phase = self.parts.store.view(restore::phase);
+        let Ok(live) = self.live() else {
+            return false;
+        };
+        let phase = live.store.view(restore::phase);
         phase.is_ok_and(|phase| phase != RestorePhase::Running)
     }
 
@@ -288,9 +359,10 @@ impl Backups {
         passphrase: Option<Passphrase>,
         observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<Backup, BackupFailure> {
-        let (written, ticket) = self
-            .back_up(Trigger::Request, requested, passphrase, observe)
-            .await?;
+        let backup = self.back_up(Trigger::Request, requested, passphrase, observe);
+        let result = self.stop.run_until_cancelled(backup).await;
+        let (written, ticket) = result.ok_or(BackupError::Cancelled)??;
+
         if let Some(ticket) = ticket {
             let result = self.stop.run_until_cancelled(ticket.wait()).await;
             result.ok_or(BackupError::Cancelled)??;
@@ -307,75 +379,97 @@ impl Backups {
         mut observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<(Backup, Option<Ticket>), BackupFailure> {
         let directory = self.directory(requested)?;
-        require_outside(&self.parts.state_dir, &directory)?;
-        let backup_lock = timeout(BUSY_TIMEOUT, self.backup_lock.clone().lock_owned()).await;
-        let backup_lock = backup_lock.map_err(|_| BackupFailure::Busy)?;
+        let mut throttle = IoThrottle::new(self.live()?.store.clone());
 
-        // Dropping this future cancels the thread, which holds the lock until it has ended.
-        let cancel = CancellationToken::new();
-        let _on_drop = cancel.clone().drop_guard();
+        // Dropping this future cancels the worker.
+        let cancel = self.stop.child_token();
+        let cancel_on_drop = cancel.clone().drop_guard();
         let backups = self.clone();
-        let result = throttle::spawn_low_priority("backup", move || {
-            let stop = backups.stop.clone();
-            let mut throttle = IoThrottle::new(backups.parts.store.clone());
+        let work = move |worker: &Worker| {
+            let directory = worker.directory();
+            require_outside(&backups.parts.state_dir, directory)?;
 
             // Each progress report is also the point at which the backup is throttled or cancelled.
-            let mut observe = |progress| {
+            let mut observe = |progress: Progress| {
+                worker.enter(directory);
                 throttle.pause();
                 observe(progress);
-                if cancel.is_cancelled() || stop.is_cancelled() {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
+                if cancel.is_cancelled() {
+                    return ControlFlow::Break(());
                 }
+                if progress.step == Step::Checkpoint {
+                    worker.enter_state_dir();
+                }
+                ControlFlow::Continue(())
             };
 
-            backups.state.lock().running = true;
-            let result = backups.write(&directory, passphrase.clone(), &mut observe);
+            backups.state.lock().running += 1;
+            let result = backups.write(
+                worker,
+                trigger.allowance(),
+                passphrase.clone(),
+                &mut observe,
+            );
             if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
                 result
+                && let Ok(live) = backups.live()
             {
                 // The checkpoint shares its files with the live database, which must report this too.
-                let _ = backups.parts.store.db().verify_tables();
+                worker.enter_state_dir();
+                let _ = live.store.db().verify_tables();
             }
 
-            backups.record_result(&directory, &result);
-            let result = result.map(|written| {
-                let ticket = backups.follow_up(trigger, &directory, &written.path, passphrase);
-                (written, ticket)
-            });
-            (result, backup_lock)
-        });
+            backups.record_result(directory, &result);
+            let written = result?;
+            let ticket = backups.follow_up(trigger, directory, &written.path, passphrase)?;
+            Ok::<_, BackupFailure>((written, ticket))
+        };
+        let result = self.workers.run(Job::Backup, &directory, work).await;
 
-        let written = result.map_err(BackupFailure::Thread)?.await;
-        let (written, _backup_lock) = written.map_err(|_| BackupError::Cancelled)?;
-        written
+        // A worker that seems to hang may finish. Otherwise, a disk that is slow to wake up would
+        // never get a backup.
+        cancel_on_drop.disarm();
+        result?
     }
 
     /// Does the work that follows a new backup at `path`. The command comes last, because it may
     /// move the backup. Blocks.
     fn follow_up(
-        &self,
+        self: &Arc<Self>,
         trigger: Trigger,
         directory: &Path,
         path: &Path,
         passphrase: Option<Passphrase>,
-    ) -> Option<Ticket> {
+    ) -> Result<Option<Ticket>, BackupError> {
+        self.remember(directory, path)?;
+        if let Trigger::Schedule(interval) = trigger {
+            self.prune(directory, interval, path);
+        }
+        if self.options().directory.as_deref() == Some(directory) {
+            self.update_mirror(directory, passphrase);
+        }
+        self.changed.notify_one();
+        Ok(self.command.as_ref().map(|command| command.submit(path)))
+    }
+
+    /// Notes a new backup in the state directory, for the next start. Blocks.
+    fn remember(&self, directory: &Path, path: &Path) -> Result<(), BackupError> {
+        // If a stop has left this worker behind, the state directory may be another manager's.
+        let _live = self.live()?;
+        let _shared_files = self.shared_files.lock();
         if let Some(command) = &self.command {
             command.remember(path);
         }
         unprotected::remember(&self.parts.state_dir, directory);
-        if let Trigger::Schedule(interval) = trigger {
-            self.prune(directory, interval, path);
-        }
-        self.update_mirror(passphrase);
-        self.changed.notify_one();
-        self.command.as_ref().map(|command| command.submit(path))
+        Ok(())
     }
 
     /// Writes the mirror whenever that was not possible right after the backup, as when the backup
     /// was made before the Engine had joined, or by an earlier version.
     async fn catch_up_mirror(self: &Arc<Self>) {
+        let Some(directory) = &self.options().directory else {
+            return;
+        };
         if !self.options().is_paired {
             return;
         }
@@ -386,13 +480,10 @@ impl Backups {
                 continue;
             }
 
-            let guard = self.backup_lock.clone().lock_owned().await;
+            // This counts as a backup, so that no other one prunes the original meanwhile.
             let backups = self.clone();
-            let update = move || {
-                backups.update_mirror(None);
-                guard
-            };
-            drop(blocking(update).await);
+            let update = move |worker: &Worker| backups.update_mirror(worker.directory(), None);
+            let _ = self.workers.run(Job::Backup, directory, update).await;
 
             if self.state().mirror_error.is_some() {
                 sleep(MIRROR_RETRY_INTERVAL).await;
@@ -401,10 +492,11 @@ impl Backups {
     }
 
     /// Makes the newest backup the mirror, if the pairing is complete. A failure is only recorded,
-    /// because the backup itself is intact. The caller must hold `backup_lock`. Blocks.
+    /// because the backup itself is intact. The caller must be the [`Job::Backup`] of the default
+    /// `directory`. Blocks.
     ///
     /// `passphrase` is the one that a client has given for that backup, if any.
-    fn update_mirror(&self, passphrase: Option<Passphrase>) {
+    fn update_mirror(self: &Arc<Self>, directory: &Path, passphrase: Option<Passphrase>) {
         if !self.options().is_paired {
             return;
         }
@@ -416,7 +508,20 @@ impl Backups {
             return;
         };
 
-        let mut throttle = IoThrottle::new(self.parts.store.clone());
+        // Docker's directory may hang too. The status then reports that worker, and the backup
+        // stays marked as unmirrored.
+        let backups = self.clone();
+        let copy = move |worker: &Worker| backups.write_mirror(worker, &backup, passphrase);
+        if let Err(error) = self.workers.run_nested(Job::Mirror, directory, copy) {
+            tracing::warn!(%error, "cannot copy the backup to Docker's swarm directory");
+        }
+    }
+
+    /// Makes `backup` the mirror, and records the result. Blocks.
+    fn write_mirror(&self, worker: &Worker, backup: &Path, passphrase: Option<Passphrase>) {
+        let Ok(mut throttle) = self.live().map(|live| IoThrottle::new(live.store.clone())) else {
+            return;
+        };
         let mut observe = |_| {
             throttle.pause();
             if self.stop.is_cancelled() {
@@ -425,20 +530,22 @@ impl Backups {
                 ControlFlow::Continue(())
             }
         };
-        let passphrase = passphrase.or_else(|| configured_passphrase(self.options()));
+        let passphrase = passphrase.or_else(|| configured_passphrase(worker, self.options()));
         let result = match mirror::swarm_dir(&self.parts.state_dir) {
             Ok(Some(swarm_dir)) => {
-                mirror::update(&swarm_dir, &backup, passphrase.as_ref(), &mut observe)
+                worker.enter(&swarm_dir);
+                mirror::update(&swarm_dir, backup, passphrase.as_ref(), &mut observe)
             }
             Ok(None) => return,
             Err(error) => Err(error),
         };
 
         // After most failures the backup stays marked as unmirrored, so the next call tries again.
+        // If this worker has hung, the mark may be that of a newer backup.
         let error = match result {
             Ok(()) => {
                 let mut state = self.state.lock();
-                state.unmirrored = None;
+                state.unmirrored.take_if(|path| path.as_path() == backup);
                 state.mirror_error = None;
                 state.is_mirror_damaged = false;
                 return;
@@ -448,7 +555,10 @@ impl Backups {
             Err(BackupError::NoSpace(cause)) => cause.to_string(),
             // Another attempt would copy the same damaged files, so wait for the next backup.
             Err(error) if error.is_damage() => {
-                self.state.lock().unmirrored = None;
+                self.state
+                    .lock()
+                    .unmirrored
+                    .take_if(|path| path.as_path() == backup);
                 error.to_string()
             }
             Err(error) => error.to_string(),
@@ -463,41 +573,63 @@ impl Backups {
         }
     }
 
-    async fn run_schedule(self: &Arc<Self>) {
-        let parts = &self.parts;
-        // An interrupted backup may have left its checkpoint behind, or its command undone.
-        let guard = self.backup_lock.clone().lock_owned().await;
-        let backups = self.clone();
-        let tidy = move || {
-            backups.remove_staging();
-            if let Some(command) = &backups.command {
+    /// Removes the checkpoints of interrupted backups, and queues a command that was left undone.
+    /// Only the first call does so, which must precede this manager's first backup. Blocks.
+    fn tidy(&self) {
+        let Ok(_live) = self.live() else { return };
+        self.tidied.call_once(|| {
+            self.remove_staging(&self.staging_root());
+            if let Some(command) = &self.command {
                 command.submit_remembered();
             }
-            guard
-        };
-        drop(blocking(tidy).await);
+        });
+    }
+
+    async fn run_schedule(self: &Arc<Self>, live: &Arc<Live>) {
+        let parts = &self.parts;
+        let backups = self.clone();
+        blocking(move || backups.tidy()).await;
 
         // Load what the status reports about the backup directory, even if there is no schedule.
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
-        self.load_newest(directory.clone()).await;
-        let path = directory.clone();
-        let is_remote = blocking(move || is_on_network(&path)).await;
-        self.state.lock().stays_on_host = !is_remote && parts.options.command.is_none();
+        self.load_newest(&live.store, &directory).await;
+        let backups = self.clone();
+        let inspect = move |worker: &Worker| backups.inspect_settings(worker);
+        let _ = self.workers.run(Job::Scrub, &directory, inspect).await;
 
         let Some(interval) = parts.options.interval else {
             return;
         };
         // A restore begins before the manager starts, so the cluster cannot pause later.
-        while !self.has_joined() || self.is_paused() {
+        while !self.has_joined(live) || self.is_paused() {
             sleep(POLL_INTERVAL).await;
         }
-        futures::future::join(self.watch_history(), self.repeat(directory, interval)).await;
+        futures::future::join(
+            self.watch_history(live),
+            self.repeat(live, directory, interval),
+        )
+        .await;
+    }
+
+    /// Records whether backups stay on this host, and whether their passphrase is unreadable. The
+    /// next backup would reveal the latter too, but it may be a day away. Blocks.
+    fn inspect_settings(&self, worker: &Worker) {
+        let is_remote = is_on_network(worker.directory());
+        self.state.lock().stays_on_host = !is_remote && self.command.is_none();
+
+        if let Some(path) = &self.options().passphrase_file {
+            worker.enter(path);
+            if let Err(error) = read_passphrase(path) {
+                tracing::error!(%error, "backups will fail");
+                self.state.lock().error = Some((error.to_string(), unix_now()));
+            }
+        }
     }
 
     /// Makes a backup whenever one is due.
-    async fn repeat(self: &Arc<Self>, directory: PathBuf, interval: Duration) {
+    async fn repeat(self: &Arc<Self>, live: &Live, directory: PathBuf, interval: Duration) {
         let mut failures = 0;
         // With a shared budget, a busy CI would delay the backup after a database has moved.
         let mut layout_budget = schedule::Budget::default();
@@ -533,7 +665,7 @@ impl Backups {
                     failures = 0;
                     continue;
                 }
-                () = self.wait_for_change(&mut layout_budget), if failures == 0 => {}
+                () = self.wait_for_change(live, &mut layout_budget, &directory), if failures == 0 => {}
                 () = self.wait_for_deploy(&mut deploy_budget, &directory), if failures == 0 => {}
             }
 
@@ -549,7 +681,7 @@ impl Backups {
             match self.back_up(trigger, None, None, |_| {}).await {
                 Ok(_) => failures = 0,
                 // Check again shortly: the backup in progress may make this one unnecessary.
-                Err(BackupFailure::Busy) => sleep(POLL_INTERVAL).await,
+                Err(BackupFailure::Worker(WorkerError::Busy)) => sleep(POLL_INTERVAL).await,
                 Err(_) if self.stop.is_cancelled() => return,
                 Err(error) => {
                     failures += 1;
@@ -561,8 +693,8 @@ impl Backups {
 
     /// Returns whether this manager has caught up with the cluster and, with autolock, has encrypted
     /// its key. An earlier backup would lack objects, or give away the secrets.
-    fn has_joined(&self) -> bool {
-        let BackupParts { store, member, .. } = &self.parts;
+    fn has_joined(&self, live: &Live) -> bool {
+        let Live { store, member } = live;
         let Ok(Some(cluster)) = store.view(default_cluster) else {
             return false;
         };
@@ -574,16 +706,20 @@ impl Backups {
 
     /// Waits until the keys or the layout differ from those in the latest backup, and `budget`
     /// allows another backup.
-    async fn wait_for_change(self: &Arc<Self>, budget: &mut schedule::Budget) {
+    async fn wait_for_change(
+        self: &Arc<Self>,
+        live: &Live,
+        budget: &mut schedule::Budget,
+        directory: &Path,
+    ) {
         let mut searched_index = 0;
         while !self.is_outdated() {
-            let index = self.parts.store.applied();
-            if index != searched_index {
-                // The lock makes a shutdown wait until the search has released the store.
+            // A backup in progress may already have the change.
+            let index = live.store.applied();
+            if index != searched_index && !self.workers.is_running(Job::Backup, directory) {
                 let backups = self.clone();
-                let guard = self.backup_lock.clone().lock_owned().await;
                 let started = Instant::now();
-                let (current, _) = blocking(move || (backups.fingerprint().ok(), guard)).await;
+                let current = blocking(move || backups.fingerprint().ok()).await;
                 if current != self.state().newest.map(|newest| newest.credentials) {
                     let changed_at = &mut self.state.lock().layout_changed_unix_s;
                     changed_at.get_or_insert_with(unix_now);
@@ -618,25 +754,28 @@ impl Backups {
     async fn has_spare_space(&self, directory: &Path) -> bool {
         let bytes = self.state().newest.map_or(0, |newest| newest.bytes);
         let state_dir = self.parts.state_dir.path().to_owned();
-        let directory = directory.to_owned();
-        blocking(move || {
-            let target = require_free(&directory, bytes.saturating_add(SPARE_BYTES_MIN));
+        let needed = bytes.saturating_add(SPARE_BYTES_MIN);
+        let measure = move |worker: &Worker| {
+            let target = require_allowed(worker.directory(), needed, Allowance::Unprivileged);
             let source = backup::require_reserve(&state_dir, 0);
             !matches!(target, Err(StateDirError::NoSpace { .. }))
                 && !matches!(source, Err(BackupError::NoSpace(_)))
-        })
-        .await
+        };
+        self.workers
+            .run(Job::List, directory, measure)
+            .await
+            .unwrap_or(true)
     }
 
     /// Keeps `unsaved` current. Never returns.
-    async fn watch_history(self: &Arc<Self>) {
+    async fn watch_history(self: &Arc<Self>, live: &Arc<Live>) {
         let history = Interest::Records(RecordTable::History);
         let interests = [history, Interest::Table(Table::Service)];
         loop {
-            // The lock makes a shutdown wait until the scan has released the store.
+            // The guard makes a shutdown wait until the scan has released the store.
             let backups = self.clone();
-            let guard = self.backup_lock.clone().lock_owned().await;
-            let (view, mut events) = self.parts.store.view_and_watch(&interests, ReadTx::clone);
+            let guard = live.clone();
+            let (view, mut events) = live.store.view_and_watch(&interests, ReadTx::clone);
             let first = self.unsaved.lock().saved_index;
             let add = move |change| backups.unsaved.lock().add(&change);
             let scan = move || (each_change_from(&view, first, add), guard);
@@ -667,10 +806,7 @@ impl Backups {
     /// because a directory may be on a network file system that has gone away.
     async fn watch_unprotected(&self) {
         loop {
-            let dir = self.parts.state_dir.view();
-            let configured = self.parts.options.directory.clone();
-            let cluster_id = self.parts.cluster_id.clone();
-            let paths = blocking(move || unprotected::find(&dir, configured, &cluster_id)).await;
+            let paths = self.find_unprotected().await;
             let is_settled = paths.is_empty() && self.unlock_key_fingerprint().is_some();
             let interval = if is_settled {
                 IDLE_RESCAN_INTERVAL
@@ -693,44 +829,78 @@ impl Backups {
         }
     }
 
-    /// Keeps the list of damaged backups current. Returns only if there is no backup directory.
-    ///
-    /// Each pass has a thread of its own and does not use the store, so a shutdown need not wait
-    /// for a hanging file system.
-    async fn watch_damage(&self) {
+    /// Returns the paths of the unprotected backups in all known directories that respond.
+    async fn find_unprotected(&self) -> Vec<String> {
+        let dir = self.parts.state_dir.view();
+        let configured = self.options().directory.clone();
+        let directories = blocking(move || unprotected::directories(&dir, configured)).await;
+
+        let mut paths = Vec::new();
+        for directory in directories {
+            let cluster_id = self.parts.cluster_id.clone();
+            let find = move |worker: &Worker| unprotected::find(worker.directory(), &cluster_id);
+            let found = self
+                .workers
+                .run(Job::FindUnprotected, &directory, find)
+                .await;
+            paths.extend(found.unwrap_or_default());
+        }
+        paths.truncate(unprotected::BACKUPS_MAX);
+        paths
+    }
+
+    /// Keeps the list of damaged backups current or, for [`Job::ScrubMirror`], the verdict on the
+    /// mirror. The two are separate because either directory may hang. Returns only if there is
+    /// nothing to watch.
+    async fn watch_damage(self: &Arc<Self>, job: Job) {
         let Some(directory) = &self.options().directory else {
             return;
         };
-        let mut scrubber = Scrubber::default();
+        if job == Job::ScrubMirror && !self.options().is_paired {
+            return;
+        }
+
+        let scrubber = Arc::new(Mutex::new(Scrubber::default()));
         loop {
             sleep_aligned(SCRUB_INTERVAL).await;
 
-            let dir = self.parts.state_dir.view();
-            let options = self.options().clone();
-            let node_id = self.parts.node_id.clone();
-            let stop = self.stop.clone();
-            let pass = throttle::spawn_low_priority("backup-scrub", move || {
-                let backups = list_own(&dir, &options, &node_id);
-                let passphrase = configured_passphrase(&options);
-                let damaged = scrubber.run_pass(&backups, passphrase.as_ref(), &stop);
-                (scrubber, damaged)
-            });
-
-            // If the thread fails, its verdicts are lost, and the next pass verifies all backups.
-            scrubber = Scrubber::default();
-            let Ok(pass) = pass else { continue };
-            let Ok((used, damaged)) = pass.await else {
-                continue;
+            // The status reports a pass that hangs.
+            let backups = self.clone();
+            let scrubber = scrubber.clone();
+            let pass = move |worker: &Worker| {
+                if job == Job::ScrubMirror {
+                    backups.scrub_mirror(worker, &mut scrubber.lock());
+                } else {
+                    backups.scrub_directory(worker, &mut scrubber.lock());
+                }
             };
-            scrubber = used;
-
-            let (backups, mirrors): (Vec<_>, Vec<_>) = damaged
-                .into_iter()
-                .partition(|path| path.starts_with(directory));
-            let mut state = self.state.lock();
-            state.damaged = backups;
-            state.is_mirror_damaged = !mirrors.is_empty();
+            let _ = self.workers.run(job, directory, pass).await;
         }
+    }
+
+    /// Makes one pass over this node's backups in the default directory. Blocks.
+    fn scrub_directory(&self, worker: &Worker, scrubber: &mut Scrubber) {
+        let passphrase = configured_passphrase(worker, self.options());
+
+        worker.enter(worker.directory());
+        let backups = list_own(worker.directory(), &self.parts.node_id);
+        let damaged = scrubber.run_pass(&backups, passphrase.as_ref(), &self.stop);
+        self.state.lock().damaged = damaged;
+    }
+
+    /// Makes one pass over the mirror. Blocks.
+    fn scrub_mirror(&self, worker: &Worker, scrubber: &mut Scrubber) {
+        let Ok(Some(swarm_dir)) = mirror::swarm_dir(&self.parts.state_dir) else {
+            return;
+        };
+        let passphrase = configured_passphrase(worker, self.options());
+
+        worker.enter(&swarm_dir);
+        let mirror = mirror::find(&swarm_dir)
+            .unwrap_or_default()
+            .map(|mirror| mirror.path);
+        let damaged = scrubber.run_pass(mirror.as_slice(), passphrase.as_ref(), &self.stop);
+        self.state.lock().is_mirror_damaged = !damaged.is_empty();
     }
 
     /// Applies the retention limit after a successful backup. Blocks.
@@ -765,8 +935,8 @@ impl Backups {
     }
 
     /// Returns the current value of [`backup::BackupHeader::credentials`]. Blocks.
-    fn fingerprint(&self) -> Result<String, StoreError> {
-        Ok(self.credentials() + &layout::digest(&self.parts.store)?)
+    fn fingerprint(&self) -> Result<String, BackupError> {
+        Ok(self.credentials() + &layout::digest(&self.live()?.store)?)
     }
 
     /// Returns a digest of the root CA and the unlock key.
@@ -776,20 +946,33 @@ impl Backups {
         data_encoding::HEXLOWER.encode(&sha256(both.as_bytes()))
     }
 
-    fn staging(&self) -> PathBuf {
+    fn staging_root(&self) -> PathBuf {
         self.parts.state_dir.raft().join(STAGING_DIR)
     }
 
-    fn remove_staging(&self) {
-        let path = self.staging();
-        if let Err(error) = files::remove_directory(&path) {
-            tracing::warn!(%error, ?path, "failed to remove backup staging directory");
-        }
+    fn create_staging(&self, path: &Path) -> Result<(), StateDirError> {
+        let _shared_files = self.shared_files.lock();
+        create_dir(path)
     }
 
-    /// Loads the header of this node's latest complete backup into `state`.
-    async fn load_newest(&self, directory: PathBuf) {
-        let listed = list(directory).await;
+    /// Removes `path`, and the root of the staging directories unless another backup uses it.
+    fn remove_staging(&self, path: &Path) {
+        if let Err(error) = files::remove_directory(path) {
+            tracing::warn!(%error, ?path, "failed to remove backup staging directory");
+        }
+        let _shared_files = self.shared_files.lock();
+        let _ = std::fs::remove_dir(self.staging_root());
+    }
+
+    /// Loads the header of this node's latest complete backup into `state`. Waits for as long as
+    /// the directory hangs, because the schedule could not write to it either.
+    async fn load_newest(&self, store: &Store, directory: &Path) {
+        let listed = loop {
+            match self.list(directory).await {
+                Err(BackupFailure::Worker(_)) => sleep_aligned(POLL_INTERVAL).await,
+                listed => break listed,
+            }
+        };
         let listed = listed.inspect_err(|error| tracing::error!(%error, "failed to list backups"));
         let newest = listed
             .iter()
@@ -808,7 +991,7 @@ impl Backups {
             }
             self.state.lock().newest = Some(*header.clone());
             // After the restore of an older backup, new changes reuse the indexes of this one.
-            let applied = header.applied.min(self.parts.store.applied());
+            let applied = header.applied.min(store.applied());
             self.unsaved.lock().mark_saved(applied);
         }
     }
@@ -816,6 +999,7 @@ impl Backups {
     /// Returns the passphrase of a backup: the `requested` one, or else the configured one. Blocks.
     fn passphrase(
         &self,
+        worker: &Worker,
         requested: Option<Passphrase>,
     ) -> Result<Option<Passphrase>, BackupFailure> {
         if requested.is_some() {
@@ -826,6 +1010,7 @@ impl Backups {
         if let Some(path) = &self.options().passphrase_file {
             // A passphrase is configured again, so the marker that a restore has left is obsolete.
             Marker::SealBackups.clear(dir).map_err(BackupError::from)?;
+            worker.enter(path);
             return read_passphrase(path).map(Some);
         }
         if Marker::SealBackups.is_set(dir).map_err(BackupError::from)? {
@@ -838,11 +1023,13 @@ impl Backups {
     /// Writes and verifies a backup. Blocks.
     fn write(
         &self,
-        directory: &Path,
+        worker: &Worker,
+        allowance: Allowance,
         passphrase: Option<Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupFailure> {
-        if self.parts.store.len(Table::Cluster) == 0 {
+        self.tidy();
+        if self.live()?.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
 
@@ -852,12 +1039,12 @@ impl Backups {
             return Err(BackupFailure::KeyFile(error.to_string()));
         }
 
-        let passphrase = self.passphrase(passphrase)?;
+        let passphrase = self.passphrase(worker, passphrase)?;
         let passphrase = passphrase.as_ref();
-        let written = self.write_once(directory, passphrase, observe);
+        let written = self.write_once(worker, allowance, passphrase, observe);
 
         // Only in the configured directory may old backups be removed to make room.
-        if self.options().directory.as_deref() != Some(directory) {
+        if self.options().directory.as_deref() != Some(worker.directory()) {
             return Ok(written?);
         }
 
@@ -869,12 +1056,12 @@ impl Backups {
             // Retention runs only after a backup, so a disk that is full of backups would never
             // get a new one.
             Err(error) if error.is_disk_full() => {
-                let pruned = self.prune_for_space(directory, passphrase, observe)?;
+                let pruned = self.prune_for_space(worker, allowance, passphrase, observe)?;
                 if pruned.is_empty() {
                     return Err(error.into());
                 }
                 self.state.lock().pruned_for_space = true;
-                Ok(self.write_once(directory, passphrase, observe)?)
+                Ok(self.write_once(worker, allowance, passphrase, observe)?)
             }
             Err(error) => Err(error.into()),
         }
@@ -883,24 +1070,29 @@ impl Backups {
     /// Makes one attempt at a backup, and removes its checkpoint. Blocks.
     fn write_once(
         &self,
-        directory: &Path,
+        worker: &Worker,
+        allowance: Allowance,
         passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupError> {
-        let written = self.write_via_staging(&self.staging(), directory, passphrase, observe);
-        self.remove_staging();
+        let staging = self.staging_root().join(new_id());
+        worker.enter(worker.directory());
+        let written = self.write_via_staging(&staging, worker, allowance, passphrase, observe);
+        self.remove_staging(&staging);
         written
     }
 
     /// Returns whether this manager's state is known to differ from that of the majority.
     fn has_diverged(&self) -> bool {
-        self.parts.member.status().health.diverged
+        self.live()
+            .is_ok_and(|live| live.member.status().health.diverged)
     }
 
     /// Removes old scheduled backups so that a new one fits, and returns their paths. Blocks.
     fn prune_for_space(
         &self,
-        directory: &Path,
+        worker: &Worker,
+        allowance: Allowance,
         passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Vec<PathBuf>, BackupError> {
@@ -910,15 +1102,19 @@ impl Backups {
             return Ok(Vec::new());
         }
         // The disk may have been too full even to create the directory.
+        let directory = worker.directory();
+        worker.enter(directory);
         if !directory.is_dir() {
             return Ok(Vec::new());
         }
 
-        let db = self.parts.store.db();
-        let bytes = backup::missing_space(&db, &self.parts.state_dir, directory)?;
+        let db = self.live()?.store.db();
+        let bytes = backup::missing_space(db, &self.parts.state_dir, directory, allowance)?;
 
         // No intact backup is given up for a corrupt database. The checkpoint will have these files.
-        db.verify_tables()?;
+        worker.enter_state_dir();
+        self.live()?.store.db().verify_tables()?;
+        worker.enter(directory);
 
         let node_id = &self.parts.node_id;
         let in_use = self.backups_in_use();
@@ -934,18 +1130,18 @@ impl Backups {
     fn write_via_staging(
         &self,
         staging: &Path,
-        directory: &Path,
+        worker: &Worker,
+        allowance: Allowance,
         passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupError> {
         let parts = &self.parts;
+        let directory = worker.directory();
 
         // Clear away what an interrupted backup has left, before checking for space.
-        files::remove_directory(staging).map_err(BackupError::io("remove", staging))?;
         backup::prepare_directory(directory)?;
         backup::remove_partials(directory, &parts.node_id)?;
         backup::require_reserve(parts.state_dir.path(), 0)?;
-        create_dir(staging)?;
 
         let started = Progress {
             step: Step::Checkpoint,
@@ -956,6 +1152,8 @@ impl Backups {
             return Err(BackupError::Cancelled);
         }
 
+        let live = self.live()?;
+        self.create_staging(staging)?;
         let checkpoint = staging.join("tables");
         // Read first, so that a change during the backup makes it count as outdated.
         let credentials = self.fingerprint()?;
@@ -966,7 +1164,7 @@ impl Backups {
             let ring = deks
                 .ring()
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
-            parts.store.checkpoint(&checkpoint)?;
+            live.store.checkpoint(&checkpoint)?;
             fail::fail_point!("backup::after_checkpoint");
             let small_files = backup::read_small_files(parts.state_dir.path())?;
             Ok::<_, BackupError>((ring, locked, small_files))
@@ -975,26 +1173,30 @@ impl Backups {
         let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
-            raft_id: parts.member.raft_id(),
+            raft_id: live.member.raft_id(),
             epoch: parts.epoch,
             address: parts.address.clone(),
-            term: parts.member.status().term,
+            term: live.member.status().term,
             locked,
             unlock_key_fingerprint: self.unlock_key_fingerprint(),
             credentials,
             created_at: jiff::Timestamp::now(),
         };
+        drop(live);
+
+        worker.enter(directory);
         let plan = Plan {
             directory,
             passphrase,
             live_state_dir: Some(parts.state_dir.path()),
+            allowance,
         };
         backup::write(&plan, &source, &small_files, &checkpoint, &ring, observe)
     }
 
     fn record_result(&self, directory: &Path, written: &Result<Backup, BackupFailure>) {
         let mut state = self.state.lock();
-        state.running = false;
+        state.running -= 1;
         match written {
             Ok(written) => {
                 tracing::info!(
@@ -1018,35 +1220,25 @@ impl Backups {
     }
 }
 
-/// Lists the backups in `directory`, oldest first.
-pub(super) async fn list(directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
-    Ok(blocking(move || backup::list(&directory)).await?)
-}
-
-/// Lists a node's finished backups in the default directory, newest first, and then its mirror. A
-/// directory that cannot be listed counts as empty. Blocks.
-fn list_own(dir: &StateDir, options: &BackupOptions, node_id: &str) -> Vec<PathBuf> {
+/// Lists a node's finished backups, newest first. A directory that cannot be listed counts as
+/// empty. Blocks.
+fn list_own(directory: &Path, node_id: &str) -> Vec<PathBuf> {
     let mut paths = Vec::new();
-    if let Some(directory) = &options.directory {
-        for (name, path) in backup::list_names(directory).unwrap_or_default() {
-            if !name.partial && name.node_id == node_id {
-                paths.push(path);
-            }
+    for (name, path) in backup::list_names(directory).unwrap_or_default() {
+        if !name.partial && name.node_id == node_id {
+            paths.push(path);
         }
-        paths.reverse();
     }
-
-    if let Ok(Some(swarm_dir)) = mirror::swarm_dir(dir) {
-        let mirror = mirror::find(&swarm_dir).unwrap_or_default();
-        paths.extend(mirror.map(|mirror| mirror.path));
-    }
+    paths.reverse();
     paths
 }
 
 /// Returns the configured passphrase, if it is readable. A backup reports an unreadable one.
 /// Blocks.
-fn configured_passphrase(options: &BackupOptions) -> Option<Passphrase> {
-    read_passphrase(options.passphrase_file.as_ref()?).ok()
+fn configured_passphrase(worker: &Worker, options: &BackupOptions) -> Option<Passphrase> {
+    let path = options.passphrase_file.as_ref()?;
+    worker.enter(path);
+    read_passphrase(path).ok()
 }
 
 /// Reads a backup passphrase from a file.

@@ -127,6 +127,7 @@ fn verify_slowly(
 fn stat_files(directory: &Path) -> FileStats {
     let mut stats = FileStats::new();
     for path in files::children(directory).unwrap_or_default() {
+        crate::runtime::Progress::report();
         let Ok(metadata) = path.symlink_metadata() else {
             continue;
         };

@@ -18,6 +18,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
 use crate::storage::dir::files;
 use crate::storage::dir::quarantine::copy_files;
+use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 
@@ -105,6 +106,7 @@ fn stage_and_write(
         directory: options.directory,
         passphrase: options.passphrase,
         live_state_dir: None,
+        allowance: Allowance::Privileged,
     };
     let small_files = backup::read_small_files(dir.path())?;
     let written = backup::write(&target, info, &small_files, &copy, ring, observe)?;

@@ -11,7 +11,7 @@ use crate::storage::dir::state_dir::StateDir;
 /// The most directories that are remembered. The least recently used are dropped.
 const DIRECTORIES_MAX: usize = 32;
 /// The most backups that are reported at a time.
-const BACKUPS_MAX: usize = 100;
+pub(super) const BACKUPS_MAX: usize = 100;
 
 fn remembered(dir: &StateDir) -> String {
     Marker::BackupDirectories
@@ -33,8 +33,8 @@ pub(super) fn remember(dir: &StateDir, directory: &Path) {
     }
 }
 
-/// Returns the paths of the cluster's unprotected backups in all known directories.
-pub(super) fn find(dir: &StateDir, configured: Option<PathBuf>, cluster_id: &str) -> Vec<String> {
+/// Returns all directories in which this node may have written backups. Reads only `dir`.
+pub(super) fn directories(dir: &StateDir, configured: Option<PathBuf>) -> BTreeSet<PathBuf> {
     let mut directories = BTreeSet::from_iter(configured);
     // Version 0.2.0 did not remember where it wrote backups.
     directories.extend(
@@ -43,10 +43,12 @@ pub(super) fn find(dir: &StateDir, configured: Option<PathBuf>, cluster_id: &str
             .chain([backup::PACKAGED_BACKUP_DIR])
             .map(PathBuf::from),
     );
+    directories
+}
 
-    let backups = directories
-        .iter()
-        .flat_map(|path| backup::list(path).unwrap_or_default());
+/// Returns the paths of the cluster's unprotected backups in `directory`.
+pub(super) fn find(directory: &Path, cluster_id: &str) -> Vec<String> {
+    let backups = backup::list(directory).unwrap_or_default().into_iter();
     let unprotected = backups.filter(|backup| match &backup.status {
         BackupStatus::Complete {
             header,

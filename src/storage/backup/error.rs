@@ -94,6 +94,7 @@ impl BackupError {
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             BackupError::NoSpace(_) => true,
+            BackupError::Db(error) => error.kind() == FailureKind::NoSpace,
             BackupError::StateDir(error) => error.kind() == FailureKind::NoSpace,
             _ => false,
         }

@@ -13,11 +13,15 @@ use super::error::BackupError;
 use super::manifest::FileEntry;
 use super::progress::ProgressMeter;
 use crate::storage::dir::files::sync_and_evict;
+use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
 /// after a full disk, plus headroom for writes during a backup or a plan.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
+/// The chunks after which a file is synced. On a slow share, a single sync of a whole table file
+/// would take so long that the share would seem to hang.
+const CHUNKS_PER_SYNC: usize = 4;
 
 /// The source of a backup file.
 pub(crate) enum Content<'a> {
@@ -74,7 +78,7 @@ impl Writer<'_> {
         let mut file = create(target, FILE_MODE)?;
 
         let mut hash = Context::new(&SHA256);
-        let mut bytes = 0;
+        let mut bytes: u64 = 0;
         for chunk_index in 0.. {
             let (mut chunk, is_last) = read_chunk(&mut source, CHUNK_BYTES)
                 .map_err(BackupError::io("read", source_path))?;
@@ -104,6 +108,9 @@ impl Writer<'_> {
             if is_last {
                 break;
             }
+            if bytes.is_multiple_of((CHUNKS_PER_SYNC * CHUNK_BYTES) as u64) {
+                file.sync_data().map_err(BackupError::io("sync", target))?;
+            }
         }
 
         sync_and_evict(&file).map_err(BackupError::io("sync", target))?;
@@ -118,7 +125,16 @@ pub(crate) fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), Backup
 
 /// Fails unless `needed` bytes are available on the file system of `dir`.
 pub(crate) fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
-    state_dir::require_free(dir, needed).map_err(|error| match error {
+    require_allowed(dir, needed, Allowance::Privileged)
+}
+
+/// Fails unless `allowance` covers `needed` bytes on the file system of `dir`.
+pub(super) fn require_allowed(
+    dir: &Path,
+    needed: u64,
+    allowance: Allowance,
+) -> Result<(), BackupError> {
+    state_dir::require_allowed(dir, needed, allowance).map_err(|error| match error {
         StateDirError::NoSpace { .. } => BackupError::NoSpace(error),
         error => error.into(),
     })

@@ -13,16 +13,18 @@
 //! over the directory must not write to the live database. All functions block.
 
 use std::fs::{self, File};
-use std::io::{BufReader, Write as _};
+use std::io::{self, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::cipher::{CHUNK_BYTES, Passphrase};
 use super::error::BackupError;
-use super::files::{create, read_chunk, require_reserve};
+use super::files::{RESERVE_BYTES, create, read_chunk, require_allowed};
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::{Backup, ListedBackup, list};
+use crate::runtime::STALL_TIMEOUT;
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
+use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
 
 /// The name of the mirror's parent in the swarm directory. The package's `postrm` has it too.
@@ -67,7 +69,8 @@ pub(crate) fn update(
         let partial = target.with_extension("partial");
         let remove_partial = || files::remove_directory(&partial);
         // This also fails if the swarm directory is missing, which only the Engine may create.
-        require_reserve(swarm_dir, files::disk_usage(backup))?;
+        let needed = RESERVE_BYTES.saturating_add(files::disk_usage(backup));
+        require_allowed(swarm_dir, needed, Allowance::Unprivileged)?;
         state_dir::create_dir(&directory)?;
         remove_partial().map_err(BackupError::io("write to", &directory))?;
 
@@ -105,12 +108,29 @@ fn try_remove(dir: &StateDir) -> Result<(), BackupError> {
     let Some(swarm_dir) = swarm_dir(dir)? else {
         return Ok(());
     };
+
+    // Docker's disk may hang, so use a thread that can be left behind.
+    let (done, result) = std::sync::mpsc::sync_channel(1);
+    let path = swarm_dir.clone();
+    let thread = std::thread::Builder::new().name("mirror".into());
+    let spawned = thread.spawn(move || drop(done.send(remove_from(&path))));
+    let removed = spawned.and_then(|_| {
+        result
+            .recv_timeout(STALL_TIMEOUT)
+            .map_err(|_| io::ErrorKind::TimedOut.into())
+    });
+    removed.map_err(BackupError::io("write to", &swarm_dir))??;
+
+    Ok(Marker::BackupMirror.clear(dir)?)
+}
+
+fn remove_from(swarm_dir: &Path) -> Result<(), BackupError> {
     let directory = swarm_dir.join(DIRECTORY);
     if directory.is_dir() {
         files::remove_directory(&directory).map_err(BackupError::io("remove", &directory))?;
-        state_dir::sync_dir(&swarm_dir)?;
+        state_dir::sync_dir(swarm_dir)?;
     }
-    Ok(Marker::BackupMirror.clear(dir)?)
+    Ok(())
 }
 
 /// Durably copies the backup at `from`, and reads the copy back. That reveals both a failed write

@@ -52,6 +52,7 @@ impl<'a> ProgressMeter<'a> {
 
     /// Reports `bytes` more bytes as done. Fails if the observer cancels the operation.
     pub(crate) fn advance(&mut self, bytes: usize) -> Result<(), BackupError> {
+        crate::runtime::Progress::report();
         self.progress.bytes_done += bytes as u64;
         let flow = (self.observe)(self.progress);
         flow.continue_value().ok_or(BackupError::Cancelled)

@@ -181,6 +181,7 @@ impl ListedBackup {
 pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
     let mut backups = Vec::new();
     for (name, path) in list_names(directory)? {
+        crate::runtime::Progress::report();
         let status = read_status(&name, &path);
         backups.push(ListedBackup { path, name, status });
     }

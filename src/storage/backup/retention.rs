@@ -217,6 +217,7 @@ fn remove_finished(
 
 fn remove(directory: &Path, to_remove: Vec<PathBuf>) -> Result<Vec<PathBuf>, BackupError> {
     for path in &to_remove {
+        crate::runtime::Progress::report();
         files::remove_directory(path).map_err(BackupError::io("remove", path))?;
     }
     if !to_remove.is_empty() {

@@ -12,6 +12,7 @@ use super::*;
 use crate::api::types::{Annotations, Node, NodeSpec};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::DbError;
+use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::RESTORED_MARKER;
@@ -89,6 +90,7 @@ fn back_up(
         directory,
         passphrase,
         live_state_dir: None,
+        allowance: Allowance::Privileged,
     };
     write(
         &plan,
@@ -148,7 +150,7 @@ fn backup_on_the_disk_of_the_database_also_needs_room_for_its_checkpoint() {
     let wal = fs::File::create(store.path().join("sparse.log")).unwrap();
     wal.set_len(free).unwrap();
 
-    let missing = missing_space(&store.db(), &dir, temp.path()).unwrap();
+    let missing = missing_space(store.db(), &dir, temp.path(), Allowance::Privileged).unwrap();
     let expected = (2 * free).saturating_sub(dir.free_bytes().unwrap());
     assert!(missing >= expected / 2, "{missing} of {expected} bytes");
 }
@@ -210,6 +212,7 @@ async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
         directory: &directory,
         passphrase: None,
         live_state_dir: None,
+        allowance: Allowance::Privileged,
     };
     let backup = write(
         &plan,
@@ -487,6 +490,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
         directory: temp.path(),
         passphrase: None,
         live_state_dir: None,
+        allowance: Allowance::Privileged,
     };
     for cancel_at in [Step::Writing, Step::Verifying] {
         let mut stop = |progress: Progress| {

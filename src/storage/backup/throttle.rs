@@ -1,11 +1,12 @@
 //! Low-priority background threads and I/O throttling.
 
 use std::io;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use crate::storage::store::Store;
+use crate::storage::store::{Inner, Store};
 
 /// The nice value of background work.
 pub(crate) const NICE: i32 = 10;
@@ -31,7 +32,8 @@ pub(crate) fn spawn_low_priority<T: Send + 'static>(
 
 /// A throttle that pauses background I/O while the store is taking writes.
 pub struct IoThrottle {
-    store: Store,
+    /// Weak, because I/O that hangs must not keep the database open.
+    store: Weak<Inner>,
     /// The store's applied index at the last call of `pause`.
     applied: u64,
     /// The end of that call, and so the start of the current unit of work.
@@ -43,7 +45,7 @@ impl IoThrottle {
         IoThrottle {
             applied: store.applied(),
             resumed_at: Instant::now(),
-            store,
+            store: Arc::downgrade(&store.inner),
         }
     }
 
@@ -54,7 +56,10 @@ impl IoThrottle {
     }
 
     fn next_delay(&mut self) -> Duration {
-        let before = std::mem::replace(&mut self.applied, self.store.applied());
+        let Some(inner) = self.store.upgrade() else {
+            return Duration::ZERO;
+        };
+        let before = std::mem::replace(&mut self.applied, Store { inner }.applied());
         if self.applied == before {
             Duration::ZERO
         } else {

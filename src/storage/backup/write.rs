@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
-use super::files::{Content, RESERVE_BYTES, Writer, require_free, require_reserve};
+use super::files::{Content, RESERVE_BYTES, Writer, require_allowed, require_reserve};
 use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
 use super::mirror;
 use super::name::BackupName;
@@ -19,6 +19,7 @@ use crate::storage::db::{
     ColumnFamily, Db, DbError, DbOptions, ROCKSDB_VERSION, TableFile, active, remove_wal,
 };
 use crate::storage::dir::files;
+use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
 use crate::storage::membership::GroupMember;
 use crate::storage::store::summary;
@@ -41,6 +42,8 @@ pub struct Plan<'a> {
     /// The state directory of the manager, if it is running. The backup fails rather than use up
     /// the free space that the manager needs there.
     pub live_state_dir: Option<&'a Path>,
+    /// The blocks that the backup may use in `directory`.
+    pub allowance: Allowance,
 }
 
 /// The identity and state of the member being backed up.
@@ -249,6 +252,8 @@ fn write_files(
             .map_err(BackupError::io("stat", file))?
             .len();
     }
+    let mut meter = ProgressMeter::new(observe, Step::Writing, total);
+    meter.advance(0)?;
     require_space(plan, partial, total)?;
 
     let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
@@ -258,7 +263,6 @@ fn write_files(
     }
 
     // Lay the files out like a state directory, with this database as its first and active one.
-    let mut meter = ProgressMeter::new(observe, Step::Writing, total);
     let mut writer = Writer {
         root: partial,
         cipher,
@@ -327,21 +331,31 @@ fn drop_deleted_secrets(db: &Db) -> Result<(), BackupError> {
 }
 
 /// Fails early if the backup cannot fit.
-fn require_space(plan: &Plan<'_>, partial: &Path, needed: u64) -> Result<(), BackupError> {
+fn require_space(plan: &Plan<'_>, partial: &Path, mut needed: u64) -> Result<(), BackupError> {
     if let Some(state_dir) = plan.live_state_dir {
-        let same_device = device_of(state_dir)? == device_of(partial)?;
-        require_reserve(state_dir, if same_device { needed } else { 0 })?;
+        if device_of(state_dir)? == device_of(partial)? {
+            needed = needed.saturating_add(RESERVE_BYTES);
+        } else {
+            require_reserve(state_dir, 0)?;
+        }
     }
-    require_free(plan.directory, needed)
+    require_allowed(plan.directory, needed, plan.allowance)
 }
 
 /// Estimates how many bytes must be freed in `directory` for a backup of the live database `db`.
 /// Fails if that would not help, because the state directory is on another disk that is too full.
-pub(crate) fn missing_space(db: &Db, dir: &StateDir, directory: &Path) -> Result<u64, BackupError> {
+pub(crate) fn missing_space(
+    db: Arc<Db>,
+    dir: &StateDir,
+    directory: &Path,
+    allowance: Allowance,
+) -> Result<u64, BackupError> {
     let tables = db.table_files()?;
     let wal_bytes = files::total_file_bytes(db.path(), ".log");
     let table_bytes: u64 = tables.iter().map(|file| file.bytes).sum();
     let backup_bytes = table_bytes + wal_bytes + METADATA_BYTES;
+    // A directory that hangs must not keep the database open.
+    drop(db);
 
     let device = device_of(directory)?;
     let mut needed = backup_bytes;
@@ -359,7 +373,8 @@ pub(crate) fn missing_space(db: &Db, dir: &StateDir, directory: &Path) -> Result
         needed = needed.max(2 * backup_bytes + RESERVE_BYTES);
     }
 
-    Ok(needed.saturating_sub(state_dir::free_bytes(directory)?))
+    let free = state_dir::free_space(directory, allowance)?;
+    Ok((needed + free.overdrawn_bytes).saturating_sub(free.usable_bytes()))
 }
 
 /// Returns the size of the table files that may hold secrets or history.

@@ -14,7 +14,7 @@ use reqwest::{Client, Url, redirect};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::runtime::blocking;
-use crate::spawn::{self, ProcessGroup};
+use crate::spawn::{self, ProcessGroup, StartLock};
 
 pub(super) trait Receiver: Send + Sync {
     /// Returns the flag that sets this receiver, which is its name in errors.
@@ -41,7 +41,7 @@ impl Receivers {
         }
         if let Some(script) = command {
             ensure!(!script.trim().is_empty(), "--notify-command is empty");
-            receivers.push(Box::new(Script(script.to_owned())));
+            receivers.push(Box::new(Script(script.to_owned(), StartLock::default())));
         }
         Ok(Receivers(receivers))
     }
@@ -110,14 +110,14 @@ impl Receiver for Webhook {
 }
 
 /// A shell command.
-struct Script(String);
+struct Script(String, StartLock);
 
 impl Script {
     async fn run(&self, message: &str) -> anyhow::Result<()> {
         let mut command = spawn::shell(&self.0);
         command.stdin(Stdio::piped());
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut shell = ProcessGroup(command.spawn()?);
+        let mut shell = ProcessGroup::spawn(command, &self.1).await?;
 
         if let Some(mut input) = shell.0.stdin.take() {
             // A command need not read its input, so only its exit status counts.

@@ -26,7 +26,7 @@ use crate::api::admin::{
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
 use crate::runtime::blocking;
-use crate::services::backups::{self, BackupFailure, Backups};
+use crate::services::backups::{BackupFailure, Backups, WorkerError};
 use crate::services::keys::dek_rotation::DekRotator;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::model::restore;
@@ -209,7 +209,7 @@ impl Admin for AdminService {
         let backups = &self.backups;
         let requested = requested_directory(request.into_inner().directory);
         let directory = backups.directory(requested)?;
-        let listed = backups::list(directory.clone()).await?;
+        let listed = backups.list(&directory).await?;
         Ok(Response::new(ListBackupsResponse {
             directory: directory.display().to_string(),
             backups: listed.iter().map(to_backup_info).collect(),
@@ -226,11 +226,14 @@ fn requested_directory(text: String) -> Option<PathBuf> {
 impl From<BackupFailure> for Status {
     fn from(error: BackupFailure) -> Status {
         use BackupFailure::{
-            Backup, Busy, InStateDir, NoDirectory, NoState, PassphraseMissing, Relative,
+            Backup, InStateDir, NoDirectory, NoState, PassphraseMissing, Relative, Worker,
         };
         let code = match &error {
             Relative(_) | InStateDir(_) => Code::InvalidArgument,
-            Busy | NoDirectory | NoState | PassphraseMissing(_) => Code::FailedPrecondition,
+            Worker(WorkerError::Busy | WorkerError::Hung(_))
+            | NoDirectory
+            | NoState
+            | PassphraseMissing(_) => Code::FailedPrecondition,
             Backup(BackupError::Cancelled) => Code::Cancelled,
             Backup(error) if error.is_disk_full() => Code::ResourceExhausted,
             _ => Code::Internal,
@@ -309,7 +312,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
             Some(_) => u32::try_from(options.keep).unwrap_or(u32::MAX),
             None => 0,
         },
-        running: state.running,
+        running: state.running > 0,
         last_unix_seconds: state.newest.as_ref().map_or(0, |b| b.created_unix_s),
         last_bytes: state.newest.as_ref().map_or(0, |b| b.bytes),
         error,
