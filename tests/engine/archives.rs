@@ -3,6 +3,7 @@
 
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
+use crate::harness::mounts::{Fault, FaultyMount};
 use crate::harness::{assert_contains, engine_available, pair};
 
 const FORCE: &str = "docker swarm init --force-new-cluster";
@@ -39,6 +40,43 @@ fn assert_refused(machine: &Machine, command: &str, expected: &str) {
     machine.assert_fails(command, expected);
     assert_eq!(machine.sh("ls -A $STATE | xargs"), "LOCK node.sock");
     assert_eq!(machine.sh(&count_mirrors(machine)), "1");
+}
+
+#[test]
+fn faulty_copy_in_dockers_directory_fails_alone() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut machine = start_pair(&lan);
+    machine.sh("docker swarm init");
+    machine.wait_output(&count_mirrors(&machine), "1");
+    let mirror = machine.engine.swarm_dir().join("swarmd-backup");
+    let count_findings = "swarmctl doctor | grep 'backup_failed.*swarm directory' | wc -l";
+
+    for (fault, findings) in [
+        (Fault::Absent, "0"),
+        (Fault::ReadOnly, "1"),
+        (Fault::Full, "1"),
+        (Fault::Hung, "1"),
+    ] {
+        let Some(mount) = FaultyMount::cover(&mirror, fault) else {
+            return;
+        };
+        machine.sh("swarmctl backup create");
+        machine.wait_output(count_findings, findings);
+
+        // A forced recovery, a stop, a start and a write do not need the copy.
+        machine.sh(FORCE);
+        assert!(machine.swarmd().stop().0.success(), "{fault:?}");
+        machine.swarmd().start_and_wait_ready();
+        machine.wait_contains("docker node ls", "Leader");
+        machine.sh(&format!("echo x | docker config create {fault:?} -"));
+
+        drop(mount);
+        machine.sh("swarmctl backup create");
+        machine.wait_output(count_findings, "0");
+    }
 }
 
 #[test]

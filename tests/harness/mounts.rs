@@ -200,6 +200,68 @@ impl Drop for SmallDisk {
     }
 }
 
+/// The ways in which a directory of the host can fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// Empty, like a mount point without its disk.
+    Absent,
+    ReadOnly,
+    Full,
+    /// Every call waits, as on a share whose server is down.
+    Hung,
+}
+
+/// A faulty file system that covers a directory until it is dropped.
+pub struct FaultyMount {
+    path: PathBuf,
+    /// The server's end of a FUSE file system. Its requests are never read.
+    fuse: Option<File>,
+}
+
+impl FaultyMount {
+    /// Returns `None` without privileges.
+    pub fn cover(path: &Path, fault: Fault) -> Option<FaultyMount> {
+        let (kind, options) = match fault {
+            Fault::Absent => ("tmpfs", "size=2g"),
+            Fault::ReadOnly => ("tmpfs", "size=2g,ro"),
+            Fault::Full => ("tmpfs", "size=4k"),
+            Fault::Hung => ("fuse", "fd=0,rootmode=40000,user_id=0,group_id=0"),
+        };
+        let mut mount = Command::new("mount");
+        mount.args(["--internal-only", "--no-mtab", "--no-canonicalize"]);
+        mount.args(["-t", kind, "-o", options, "faulty"]).arg(path);
+
+        let mut fuse = None;
+        if fault == Fault::Hung
+            && let Ok(device) = File::options().read(true).write(true).open("/dev/fuse")
+        {
+            mount.stdin(device.try_clone().expect("share the device"));
+            fuse = Some(device);
+        }
+        if !mount.status().is_ok_and(|status| status.success()) {
+            skip("needs root with CAP_SYS_ADMIN and /dev/fuse to mount a faulty file system");
+            return None;
+        }
+
+        if fault == Fault::Full {
+            fill(path, 0);
+        }
+        let path = path.to_owned();
+        Some(FaultyMount { path, fuse })
+    }
+}
+
+impl Drop for FaultyMount {
+    fn drop(&mut self) {
+        // Closing the device fails the calls that wait.
+        drop(self.fuse.take());
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(&self.path)
+            .status();
+    }
+}
+
 /// A file system on a loop device, whose writes can be made to hang. Needs root.
 pub struct StallingDisk(PathBuf);
 

@@ -308,13 +308,11 @@ advice() {
     engine_flags --metrics-addr 127.0.0.1:9323 --experimental
     echo 'listen-metrics = "127.0.0.1:9323"' >$config
     swarmd-pair enable >/dev/null
-    assert_output --partial "change listen-metrics" fails docker swarm init
-    assert_output --partial "change listen-metrics" fails docker swarm join 192.0.2.9 \
-        --token "SWMTKN-1-$(printf %050d 1)-$(printf %025d 1)"
-    assert_output --partial inactive docker info -f '{{.Swarm.LocalNodeState}}'
+    wait_output --partial "now a manager" docker swarm init
+    wait_output --partial "change listen-metrics" fails swarmctl doctor
     sed -i s/9323/9325/ $config
     systemctl reload swarmd
-    wait_output --partial "now a manager" docker swarm init
+    wait_output --partial Leader docker node ls
 
     step "doctor does not suggest the logs of a task that never ran"
     docker service create -d --no-resolve-image --restart-delay 0s --name typo \

@@ -193,6 +193,16 @@ fn check_config_changes_nothing() {
 }
 
 #[test]
+fn check_config_refuses_a_missing_backup_passphrase() {
+    let node = Swarmd::prepare(&[
+        "--check-config",
+        "--backup-dir=/backups",
+        "--backup-passphrase-file=/missing",
+    ]);
+    assert_eq!(node.command().output().unwrap().status.code(), Some(2));
+}
+
+#[test]
 fn failures_that_must_not_be_retried_exit_with_2() {
     for (setting, error) in [
         ("colour = true", "swarmd.toml:1: unknown key"),

@@ -9,6 +9,7 @@ pub mod failpoints;
 pub mod fixture;
 pub mod forced;
 pub mod forced_failpoints;
+pub mod host_faults;
 pub mod interrupted;
 pub mod lost_writes;
 pub mod mistakes;
