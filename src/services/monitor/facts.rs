@@ -30,6 +30,7 @@ pub(super) struct Manager {
     /// The manager's clock, in Unix seconds.
     pub now: i64,
     pub disk_free_bytes: Option<u64>,
+    pub disk_free_inodes: Option<u64>,
     pub node_certificate: Option<Validity>,
     pub root_certificate: Option<Validity>,
     /// Whether the root CA key is encrypted with a passphrase that this manager does not have.
@@ -44,6 +45,8 @@ pub(super) struct Manager {
     pub missing_plugins: BTreeMap<String, String>,
     /// `None` if it has no receiver of notifications.
     pub notify: Option<NotifyStatus>,
+    /// The error of each monitoring port that cannot be bound, by the name of its setting.
+    pub listen_errors: BTreeMap<String, String>,
 }
 
 impl From<ManagerFacts> for Manager {
@@ -52,6 +55,7 @@ impl From<ManagerFacts> for Manager {
             status: facts.status.unwrap_or_default(),
             now: facts.unix_seconds,
             disk_free_bytes: facts.disk_free_bytes,
+            disk_free_inodes: facts.disk_free_inodes,
             node_certificate: facts.node_certificate,
             root_certificate: facts.root_certificate,
             lacks_root_passphrase: facts.lacks_root_passphrase,
@@ -61,6 +65,7 @@ impl From<ManagerFacts> for Manager {
             old_hosts: facts.old_hosts,
             missing_plugins: facts.missing_plugins,
             notify: facts.notify,
+            listen_errors: facts.listen_errors,
         }
     }
 }

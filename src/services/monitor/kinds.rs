@@ -70,11 +70,14 @@ pub(super) enum Kind {
     /// node can join or renew its certificate while that manager leads.
     #[strum(serialize = "manager_unhealthy")]
     RootPassphraseMissing,
+    /// Warning. A manager cannot bind `listen-metrics` or `listen-ui`, and keeps trying.
+    #[strum(serialize = "manager_unhealthy")]
+    MonitoringPortTaken,
     /// Warning, or critical if no write can succeed. A voter responds, but has stored none of the
     /// entries that it lacks for 30 seconds.
     FollowerLag,
-    /// Warning, or critical below 256 MiB. Less than 1 GiB is free, or old backups had to make room
-    /// for the last one.
+    /// Warning, or critical below 256 MiB. Less than 1 GiB is free, with each inode counted as at
+    /// most 1 MiB, or old backups had to make room for the last one.
     LowDisk,
     /// Warning. The last attempt, or its `--backup-command`, failed, or a backup has since been
     /// damaged.
@@ -279,6 +282,7 @@ mod tests {
             Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),
+            Kind::MonitoringPortTaken => NoCommand("the operator chooses which port to change"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => Run(
                 "tests/engine/disks.rs",

@@ -109,6 +109,11 @@ pub enum ManagerRemedy {
     )]
     FreeSpace { manager: String },
     #[strum(
+        to_string = "delete unused files on the disk of its state directory; `df -i` there shows \
+                     the free inodes"
+    )]
+    FreeInodes,
+    #[strum(
         to_string = "repair the manager at {addr}; `journalctl -u swarmd` there has the details"
     )]
     Repair { addr: String },
@@ -198,6 +203,11 @@ pub enum ManagerRemedy {
     ReplaceBackups { directory: Quoted, paths: String },
     #[strum(to_string = "repair the receiver, then run `swarmctl doctor --notify-test` there")]
     RepairReceiver,
+    #[strum(
+        to_string = "free that port, or change {setting} in /etc/swarmd/swarmd.toml there and run \
+                     `systemctl reload swarmd`"
+    )]
+    FreeMonitoringPort { setting: String },
     #[strum(
         to_string = "run `chmod 600 /etc/swarmd/swarmd.toml`, copy their notify settings to that \
                      file and reload swarmd, then run `swarmctl doctor --notify-test` there"
