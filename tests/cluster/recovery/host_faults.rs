@@ -6,6 +6,7 @@
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 
+use crate::api::monitoring::EXIT_WARNING;
 use crate::harness::mounts::Fault::{Absent, Full, Hung, ReadOnly};
 use crate::harness::mounts::{Fault, FaultyMount, SmallDisk};
 use crate::harness::swarmd::Swarmd;
@@ -64,7 +65,7 @@ fn assert_manager_works(node: &mut Swarmd) {
     node.ctl(&["network", "create", "after-start"]);
 
     let doctor = node.ctl_output(&["doctor"]);
-    let is_at_most_warning = matches!(doctor.status.code(), Some(0 | 1));
+    let is_at_most_warning = matches!(doctor.status.code(), Some(0 | EXIT_WARNING));
     assert!(is_at_most_warning, "{}", output_text(&doctor));
 }
 
