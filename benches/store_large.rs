@@ -376,6 +376,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         credentials: String::new(),
         created_at: jiff::Timestamp::now(),
         address: "127.0.0.1:2377".into(),
+        applied: 0,
         term: 1,
         locked: false,
     };

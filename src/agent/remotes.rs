@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::api::types::{Peer, WeightedPeer};
 use crate::runtime::blocking;
+use crate::storage::dir::cached::CachedFile;
 use crate::storage::dir::files;
 
 /// Bound on the magnitude of weights and observations.
@@ -198,16 +199,16 @@ impl SharedRemotes {
         });
     }
 
-    /// Writes each change to `path` until all clones are dropped. The file is only a hint for the
+    /// Writes each change to `file` until all clones are dropped. The file is only a hint for the
     /// next start, so a failed write is logged and retried on the next change.
-    pub(crate) async fn persist(self, path: std::path::PathBuf) {
+    pub(crate) async fn persist(self, file: CachedFile) {
         let mut list = self.watch();
         drop(self);
         loop {
             let current = list.borrow_and_update().clone();
-            let target = path.clone();
+            let target = file.clone();
             if let Err(error) = blocking(move || save(&target, &current)).await {
-                tracing::warn!(path = %path.display(), %error, "failed to save manager list");
+                tracing::warn!(path = %file.path().display(), %error, "failed to save manager list");
             }
             if list.changed().await.is_err() {
                 return;
@@ -239,14 +240,10 @@ pub fn load(path: &Path) -> io::Result<Vec<Remote>> {
 }
 
 /// Atomically replaces `state.json` (mode 0600) if the set has changed.
-pub(crate) fn save(path: &Path, remotes: &[Remote]) -> io::Result<()> {
+pub(crate) fn save(file: &CachedFile, remotes: &[Remote]) -> io::Result<()> {
     let mut sorted = remotes.to_vec();
     sorted.sort();
-    let text = serde_json::to_vec(&sorted)?;
-    if std::fs::read(path).is_ok_and(|current| current == text) {
-        return Ok(());
-    }
-    files::replace(path, &text, 0o600)
+    file.write(serde_json::to_vec(&sorted)?)
 }
 
 #[cfg(test)]
@@ -388,8 +385,9 @@ mod tests {
     fn file_holds_sorted_set_without_weights() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
+        let file = CachedFile::new(path.clone());
         assert_eq!(load(&path).unwrap(), []);
-        save(&path, &[remote("m2", "b:1"), remote("", "a:1")]).unwrap();
+        save(&file, &[remote("m2", "b:1"), remote("", "a:1")]).unwrap();
         assert_eq!(
             std::fs::read_to_string(&path).unwrap(),
             r#"[{"addr":"a:1"},{"node_id":"m2","addr":"b:1"}]"#
@@ -402,13 +400,13 @@ mod tests {
             [remote("", "a:1"), remote("m2", "b:1")]
         );
 
-        save(&path, &[remote("", "a:1"), remote("m2", "b:1")]).unwrap();
+        save(&file, &[remote("", "a:1"), remote("m2", "b:1")]).unwrap();
         assert_eq!(
             std::fs::metadata(&path).unwrap().ino(),
             metadata.ino(),
             "an equal set is not written again"
         );
-        save(&path, &[remote("m2", "b:1")]).unwrap();
+        save(&file, &[remote("m2", "b:1")]).unwrap();
         assert_ne!(std::fs::metadata(&path).unwrap().ino(), metadata.ino());
         let names: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(names.len(), 1, "no temporary file is left");
@@ -423,7 +421,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         let shared = SharedRemotes::new([remote("", "join:2377")]);
-        let writer = tokio::spawn(shared.clone().persist(path.clone()));
+        let writer = tokio::spawn(shared.clone().persist(CachedFile::new(path.clone())));
         shared.replace(&[weighted_peer("m1", "a:1", 10)]);
         drop(shared);
         writer.await.unwrap();

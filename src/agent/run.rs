@@ -1,6 +1,5 @@
 //! The agent's lifecycle: start the worker and maintain a session.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use super::session::{Context, Session, SessionEnd};
 use super::view::{self, ClusterView, NodeChanges};
 use super::worker::Worker;
 use crate::api::types::NodeDescription;
+use crate::storage::dir::cached::CachedFile;
 
 /// The backoff is normally reset when a session registers and when it ends. If a session fails
 /// sooner than this, neither its end nor the next registration resets the backoff. Otherwise a node
@@ -27,7 +27,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// The configuration of an agent.
 pub(crate) struct AgentConfig {
     /// The file that stores the known managers. A simulated node has none.
-    pub state_file: Option<PathBuf>,
+    pub state_file: Option<CachedFile>,
     pub broker: Broker,
     pub executor: Executor,
     /// The description of the node. A change starts a new session immediately.
@@ -184,8 +184,8 @@ impl Agent {
             backoff: Duration::ZERO,
             session_id: String::new(),
         };
-        let persisting = config.state_file.map(|path| {
-            AbortOnDropHandle::new(tokio::spawn(context.remotes.clone().persist(path)))
+        let persisting = config.state_file.map(|file| {
+            AbortOnDropHandle::new(tokio::spawn(context.remotes.clone().persist(file)))
         });
 
         tokio::spawn(async move {
@@ -433,7 +433,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         let agent = Agent::start(AgentConfig {
-            state_file: Some(path.clone()),
+            state_file: Some(CachedFile::new(path.clone())),
             ..fixture.config()
         });
         agent.ready().await.unwrap();

@@ -70,6 +70,10 @@ impl Node {
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity, request)?;
 
+        // While no node ran, an operator or a restore may have changed these files.
+        state_dir.settings().load();
+        state_dir.manager_list().load();
+
         // Create the certificate renewer first, because the manager needs its trigger.
         let (running, manager_rx) = watch::channel(None);
         let managers = NodeManagers {
@@ -118,7 +122,7 @@ impl Node {
             ..host.clone()
         });
         let agent = Agent::start(AgentConfig {
-            state_file: Some(state_dir.state_json()),
+            state_file: Some(state_dir.manager_list().clone()),
             broker: Broker::new(remotes.clone(), dialer, local_channel),
             executor: config.executor,
             description,

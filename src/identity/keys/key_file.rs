@@ -55,6 +55,8 @@ pub enum KeyFileError {
     Mismatch(PathBuf),
     #[error("node key {path} no longer holds the data keys in use", path = .0.display())]
     DekMismatch(PathBuf),
+    #[error("node key {path} no longer holds the private key in use", path = .0.display())]
+    OtherKey(PathBuf),
     #[error("two different unlock keys have version {0} (node key unchanged)")]
     KekConflict(u64),
 }
@@ -146,11 +148,23 @@ pub struct KeyFile {
     kek_listeners: Mutex<Vec<Arc<dyn KekListener>>>,
 }
 
-/// The KEK and DEKs as last read or written.
+/// The KEK, the DEKs and the certificate as last read or written.
 #[derive(Debug)]
 struct State {
     kek: Kek,
     deks: DekHeaders,
+    certificate_pem: Vec<u8>,
+}
+
+/// A verified key file and its certificate; see [`KeyFile::with_verified_key`].
+pub(crate) struct VerifiedKey<'a> {
+    /// The content of the key file.
+    pub key_pem: &'a [u8],
+    /// The certificate in memory. Its file may be damaged.
+    pub certificate_pem: &'a [u8],
+    pub deks: &'a DekHeaders,
+    /// Whether an unlock key encrypts the key file.
+    pub is_locked: bool,
 }
 
 impl KeyFile {
@@ -159,7 +173,11 @@ impl KeyFile {
         let deks = DekHeaders::default();
         KeyFile {
             dir: dir.to_owned(),
-            state: Mutex::new(State { kek, deks }),
+            state: Mutex::new(State {
+                kek,
+                deks,
+                certificate_pem: Vec::new(),
+            }),
             kek_listeners: Mutex::default(),
         }
     }
@@ -234,6 +252,7 @@ impl KeyFile {
         state.kek.version = file.kek_version().unwrap_or(state.kek.version);
 
         let certificate_pem = self.read_certificate(&key)?;
+        state.certificate_pem.clone_from(&certificate_pem);
         files::remove_temp_files(&self.dir);
         if files::is_accessible_to_others(&self.key_path()) {
             let path = self.key_path().display().to_string();
@@ -265,6 +284,7 @@ impl KeyFile {
         let bundle = pem::normalize_bundle(certificate_pem);
         files::write_atomic(&pending_path, &bundle, files::PUBLIC_FILE_MODE)?;
         self.write_with_kek(&mut state, key, kek)?;
+        state.certificate_pem = bundle;
         files::rename(&pending_path, &self.certificate_path())?;
         Ok(())
     }
@@ -363,11 +383,11 @@ impl KeyFile {
         Ok(result)
     }
 
-    /// Runs `f` while blocking writes, passing the DEKs and whether the file is encrypted. `f` may
-    /// read the files but must not call methods that take the lock.
-    pub(crate) fn with_lock<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
+    /// Runs `f` while blocking writes, passing the DEKs. `f` must not call methods that take the
+    /// lock.
+    pub(crate) fn with_lock<R>(&self, f: impl FnOnce(&DekHeaders) -> R) -> R {
         let state = self.state.lock();
-        f(&state.deks, state.kek.key().is_some())
+        f(&state.deks)
     }
 
     /// Returns the current DEK, generating and persisting one if needed.
@@ -405,13 +425,17 @@ impl KeyFile {
 
     fn read_key(&self, kek: &Kek) -> Result<(Block, PrivateKey), KeyFileError> {
         let block = self.read_block()?;
-        let key = key_cipher::decrypt(&block, kek.key()).map_err(|error| match error {
+        let key = self.decrypt(&block, kek)?;
+        Ok((block, key))
+    }
+
+    fn decrypt(&self, block: &Block, kek: &Kek) -> Result<PrivateKey, KeyFileError> {
+        key_cipher::decrypt(block, kek.key()).map_err(|error| match error {
             KeyError::Encrypted | KeyError::WrongPassword => {
                 KeyFileError::InvalidKek(self.key_path())
             }
             error => self.key_error(error),
-        })?;
-        Ok((block, key))
+        })
     }
 
     /// Reads the certificate that matches `key`. If that is the pending one, renames it into place.
@@ -466,7 +490,35 @@ impl KeyFile {
         let state = self.state.lock();
         let (block, key) = self.read_key(&state.kek)?;
         self.peek_certificate(key)?;
+        self.verify_deks(block, &state)
+    }
 
+    /// Checks that the key file holds the private key and the DEKs in use, and runs `f` while
+    /// blocking writes. `f` must not call methods that take the lock.
+    pub(crate) fn with_verified_key<R>(
+        &self,
+        f: impl FnOnce(VerifiedKey<'_>) -> R,
+    ) -> Result<R, KeyFileError> {
+        let state = self.state.lock();
+        let content = Zeroizing::new(files::read(&self.key_path())?);
+        let block = pem::first(&content).ok_or_else(|| self.key_error(KeyError::NotPem))?;
+
+        let key = self.decrypt(&block, &state.kek)?;
+        key.validate().map_err(|error| self.key_error(error))?;
+        if !key_matches_certificate(&state.certificate_pem, &key) {
+            return Err(KeyFileError::OtherKey(self.key_path()));
+        }
+        self.verify_deks(block, &state)?;
+
+        Ok(f(VerifiedKey {
+            key_pem: &content,
+            certificate_pem: &state.certificate_pem,
+            deks: &state.deks,
+            is_locked: state.kek.key().is_some(),
+        }))
+    }
+
+    fn verify_deks(&self, block: Block, state: &State) -> Result<(), KeyFileError> {
         let stored = ParsedKeyFile { block }.deks(&state.kek);
         let stored = stored.map_err(KeyFileError::Headers)?;
         if (&stored.current, &stored.pending) != (&state.deks.current, &state.deks.pending) {

@@ -43,6 +43,7 @@ use super::pki::private_key::{KeyForm, PrivateKey};
 use super::pki::root_ca::RootCa;
 use crate::api::roles::Role;
 use crate::api::types::{NodeRole, NodeTlsInfo};
+use crate::storage::dir::cached::Repairs;
 
 /// The only protocol spoken over TLS between nodes: HTTP/2.
 pub(crate) const ALPN: &[u8] = b"h2";
@@ -536,6 +537,18 @@ impl SecurityConfig {
         save_root(self.key_file.dir(), next.root.roots_pem())?;
         self.publish(next);
         Ok(())
+    }
+
+    /// Returns the root bundle in use, and repairs its file if that differs. Blocks.
+    pub(crate) fn repair_root(&self, repairs: &mut Repairs) -> Vec<u8> {
+        let _guard = self.replace_lock.lock();
+        let roots_pem = self.current().root.roots_pem().to_vec();
+        repairs.repair(
+            &root_path(self.key_file.dir()),
+            &roots_pem,
+            files::PUBLIC_FILE_MODE,
+        );
+        roots_pem
     }
 
     /// Switches to a new certificate and key, which the caller has already persisted.

@@ -304,7 +304,7 @@ impl Planner {
         self.files.create().map_err(failed)?;
 
         // Without the lock, a rotation could seal rows with a key that the child does not get.
-        self.security.key_file().with_lock(|deks, _| {
+        self.security.key_file().with_lock(|deks| {
             let keys = deks.ring().map_err(failed)?;
             let database = self.files.database();
             self.store.checkpoint(&database).map_err(failed)?;

@@ -10,7 +10,7 @@ use crate::node::NodeConfig;
 use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::Remedy;
-use crate::storage::dir::state_dir::{FILE_MODE, StateDir, write_atomic};
+use crate::storage::dir::state_dir::{StateDir, StateDirError};
 
 /// Maximum length of [`Settings::own_addrs`].
 const OWN_ADDRS_MAX: usize = 8;
@@ -73,7 +73,10 @@ impl Settings {
             return Ok(());
         }
         let content = serde_json::to_vec_pretty(self)?;
-        Ok(write_atomic(&dir.node_json(), &content, FILE_MODE)?)
+        Ok(dir
+            .settings()
+            .write(content)
+            .map_err(|error| StateDirError::io("write", &dir.node_json(), error))?)
     }
 
     /// Returns the address to listen on.

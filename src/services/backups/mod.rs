@@ -16,6 +16,7 @@
 //! backup suffers later is found by `scrub`. Any path outside the state directory may hang, and is
 //! therefore used only through `workers`.
 
+mod capture;
 mod command;
 mod layout;
 mod schedule;
@@ -51,11 +52,13 @@ use crate::storage::backup::{
     Step, mirror,
 };
 use crate::storage::db::DbError;
+use crate::storage::dir::cached::Repairs;
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_allowed};
+use crate::storage::failure::FailureKind;
 use crate::storage::{Interest, ReadTx, RecordTable, Store, Table};
 use command::{CommandError, CommandRunner, Ticket};
 use scrub::Scrubber;
@@ -66,6 +69,8 @@ pub use workers::WorkerError;
 
 /// Directory under `raft/` that holds the checkpoint of each backup in progress.
 const STAGING_DIR: &str = "backup";
+/// The checkpoint in that directory.
+const CHECKPOINT_DIR: &str = "tables";
 /// Interval for noticing the end of a join, a change of the wall clock, or a key rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a search for changes, as a multiple of the time that the search took. In a large
@@ -162,6 +167,8 @@ pub(crate) struct BackupState {
     pub pruned_for_space: bool,
     /// This manager's backups in the default directory that are known to be damaged.
     pub damaged: Vec<PathBuf>,
+    /// The damaged files that backups have found in the state directory.
+    pub repairs: Repairs,
     /// Whether the mirror is known to be damaged.
     is_mirror_damaged: bool,
     /// The path of `newest`, until it is known to be the mirror.
@@ -410,15 +417,6 @@ impl Backups {
                 passphrase.clone(),
                 &mut observe,
             );
-            if let Err(BackupFailure::Backup(BackupError::Db(DbError::CorruptTable { .. }))) =
-                result
-                && let Ok(live) = backups.live()
-            {
-                // The checkpoint shares its files with the live database, which must report this too.
-                worker.enter_state_dir();
-                let _ = live.store.db().verify_tables();
-            }
-
             backups.record_result(directory, &result);
             let written = result?;
             let ticket = backups.follow_up(trigger, directory, &written.path, passphrase)?;
@@ -1035,7 +1033,7 @@ impl Backups {
 
         // The manager runs on the keys in its memory, but a backup gets the file. If that is
         // damaged, backups that nothing can decrypt would displace the intact ones.
-        if let Err(error) = self.parts.security.key_file().verify() {
+        if let Err(error) = self.parts.security.key_file().with_verified_key(|_| ()) {
             return Err(BackupFailure::KeyFile(error.to_string()));
         }
 
@@ -1079,7 +1077,32 @@ impl Backups {
         worker.enter(worker.directory());
         let written = self.write_via_staging(&staging, worker, allowance, passphrase, observe);
         self.remove_staging(&staging);
-        written
+
+        written.map_err(|error| match error {
+            BackupError::Db(error) if error.kind() == FailureKind::Corruption => {
+                self.report_corruption(&staging, &error)
+            }
+            error => error,
+        })
+    }
+
+    /// Marks the live database as corrupt, because its checkpoint is. Returns an error that names
+    /// the live file, of which the checkpoint had a link or a copy.
+    fn report_corruption(&self, staging: &Path, error: &DbError) -> BackupError {
+        let Ok(live) = self.live() else {
+            return BackupError::Cancelled;
+        };
+        let db = live.store.db();
+        let checkpoint = staging.join(CHECKPOINT_DIR);
+        let cause = error
+            .to_string()
+            .replace(&*checkpoint.to_string_lossy(), &db.path().to_string_lossy());
+        db.record_corruption(&cause);
+
+        BackupError::CorruptSource {
+            cause,
+            state_dir: shell_word(&self.parts.state_dir.path().to_string_lossy()),
+        }
     }
 
     /// Returns whether this manager's state is known to differ from that of the majority.
@@ -1111,8 +1134,10 @@ impl Backups {
         let db = self.live()?.store.db();
         let bytes = backup::missing_space(db, &self.parts.state_dir, directory, allowance)?;
 
-        // No intact backup is given up for a corrupt database. The checkpoint will have these files.
+        // No intact backup is given up for a corrupt database. The disk may have been too full for
+        // a checkpoint, so check the files that the checkpoint will have.
         worker.enter_state_dir();
+        self.live()?.store.db().verify_manifest()?;
         self.live()?.store.db().verify_tables()?;
         worker.enter(directory);
 
@@ -1154,21 +1179,18 @@ impl Backups {
 
         let live = self.live()?;
         self.create_staging(staging)?;
-        let checkpoint = staging.join("tables");
+        let checkpoint = staging.join(CHECKPOINT_DIR);
         // Read first, so that a change during the backup makes it count as outdated.
         let credentials = self.fingerprint()?;
-        // Capture the database, keys and certificates under the key file lock. A concurrent key
-        // rotation could otherwise leave data that the saved keys cannot decrypt.
-        // `locked` is unrelated to that lock: it means that an unlock key encrypts the key file.
-        let (ring, locked, small_files) = parts.security.key_file().with_lock(|deks, locked| {
-            let ring = deks
-                .ring()
-                .map_err(|error| BackupError::Keys(error.to_string()))?;
-            live.store.checkpoint(&checkpoint)?;
-            fail::fail_point!("backup::after_checkpoint");
-            let small_files = backup::read_small_files(parts.state_dir.path())?;
-            Ok::<_, BackupError>((ring, locked, small_files))
-        })?;
+        let mut repairs = Repairs::default();
+        let capture = capture::take(
+            &live.store,
+            &parts.state_dir,
+            &parts.security,
+            &checkpoint,
+            &mut repairs,
+        )?;
+        self.state.lock().repairs.update(repairs);
 
         let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
@@ -1177,7 +1199,8 @@ impl Backups {
             epoch: parts.epoch,
             address: parts.address.clone(),
             term: live.member.status().term,
-            locked,
+            applied: capture.applied,
+            locked: capture.locked,
             unlock_key_fingerprint: self.unlock_key_fingerprint(),
             credentials,
             created_at: jiff::Timestamp::now(),
@@ -1191,7 +1214,14 @@ impl Backups {
             live_state_dir: Some(parts.state_dir.path()),
             allowance,
         };
-        backup::write(&plan, &source, &small_files, &checkpoint, &ring, observe)
+        backup::write(
+            &plan,
+            &source,
+            &capture.small_files,
+            &checkpoint,
+            &capture.ring,
+            observe,
+        )
     }
 
     fn record_result(&self, directory: &Path, written: &Result<Backup, BackupFailure>) {

@@ -72,29 +72,47 @@ impl Scrubber {
                 continue;
             }
 
-            let is_damaged = match verify_slowly(path, passphrase, stop) {
-                Ok(()) => false,
-                Err(error) if error.is_damage() => {
-                    tracing::warn!(%error, "backup is damaged");
-                    true
-                }
-                // Another failure, such as an earlier passphrase, says nothing about the files.
-                Err(_) => self.damaged().contains(path),
-            };
-
-            // Files that have changed meanwhile prove nothing: the backup may have been pruned.
-            if stat_files(path) == files {
-                let verdict = Verdict {
-                    files,
-                    verified_at: Instant::now(),
-                    is_damaged,
-                };
-                self.verdicts.insert(path.clone(), verdict);
+            let result = verify_slowly(path, passphrase, stop);
+            if let Some(error) = self.record(path, files, result) {
+                tracing::warn!(%error, "backup is damaged");
             }
         }
 
         self.idle_until = Some(Instant::now() + IDLE_FACTOR * started.elapsed());
         self.damaged()
+    }
+
+    /// Stores the `result` of verifying a backup that had `files` beforehand. Returns the error if
+    /// it proves damage.
+    fn record(
+        &mut self,
+        path: &Path,
+        files: FileStats,
+        result: Result<(), BackupError>,
+    ) -> Option<BackupError> {
+        // Files that have changed meanwhile prove nothing: the backup may have been pruned.
+        if stat_files(path) != files {
+            return None;
+        }
+
+        let was_damaged = self
+            .verdicts
+            .get(path)
+            .is_some_and(|verdict| verdict.is_damaged);
+        let is_damaged = match &result {
+            Ok(()) => false,
+            Err(error) if error.is_damage() => true,
+            // Another failure, such as an earlier passphrase, says nothing about the files.
+            Err(_) => was_damaged,
+        };
+        let verdict = Verdict {
+            files,
+            verified_at: Instant::now(),
+            is_damaged,
+        };
+        self.verdicts.insert(path.to_owned(), verdict);
+
+        result.err().filter(BackupError::is_damage)
     }
 
     fn damaged(&self) -> Vec<PathBuf> {
@@ -138,4 +156,28 @@ fn stat_files(directory: &Path) -> FileStats {
         }
     }
     stats
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_that_is_removed_during_its_verification_is_not_damaged() {
+        for is_removed in [false, true] {
+            let backup = tempfile::tempdir().unwrap();
+            std::fs::write(backup.path().join("BACKUP"), "nonsense").unwrap();
+            let files = stat_files(backup.path());
+            if is_removed {
+                std::fs::remove_dir_all(backup.path()).unwrap();
+            }
+
+            let mut scrubber = Scrubber::default();
+            let result = Backup::open(backup.path(), None).map(drop);
+            let damage = scrubber.record(backup.path(), files, result);
+
+            assert_eq!(damage.is_none(), is_removed, "{damage:?}");
+            assert_eq!(scrubber.damaged().is_empty(), is_removed);
+        }
+    }
 }

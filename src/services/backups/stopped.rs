@@ -134,6 +134,7 @@ fn source_info(
         raft_id: identity.raft_id,
         epoch: log.epoch().map_err(unusable)?.id,
         address: identity.address.clone(),
+        applied: stores.status.as_ref().map_err(unusable)?.index,
         term: log.hard_state().term,
         locked: options.locked,
         unlock_key_fingerprint: None,

@@ -51,6 +51,9 @@ pub enum BackupError {
     InvalidBackupDir { path: PathBuf, reason: &'static str },
     #[error("the backup was interrupted; its files were removed")]
     Cancelled,
+    /// The database of the running manager is corrupt. `state_dir` is quoted for a shell.
+    #[error("{cause}; stop swarmd and run `swarm-db verify {state_dir}`, which names the remedy")]
+    CorruptSource { cause: String, state_dir: String },
     #[error("the data keys of the backup cannot be used: {0}")]
     Keys(String),
     #[error(transparent)]

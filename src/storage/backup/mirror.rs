@@ -21,6 +21,7 @@ use super::error::BackupError;
 use super::files::{RESERVE_BYTES, create, read_chunk, require_allowed};
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::{Backup, ListedBackup, list};
+use super::retention::remove_finished;
 use crate::runtime::STALL_TIMEOUT;
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
@@ -86,11 +87,14 @@ pub(crate) fn update(
     }
 
     // The new mirror is durable, so the older ones can go.
-    for other in list(&directory)? {
-        if other.path != target {
-            files::remove_directory(&other.path).map_err(BackupError::io("remove", &other.path))?;
-        }
+    let mut others = list(&directory)?;
+    others.retain(|other| other.path != target);
+    let (partial, finished): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|other| other.name.partial);
+    for other in partial {
+        files::remove_directory(&other.path).map_err(BackupError::io("remove", &other.path))?;
     }
+    remove_finished(&directory, finished)?;
     Ok(())
 }
 

@@ -15,7 +15,7 @@
 //! One damaged file must cost at most one backup, so files are always copied and never hard-linked.
 //! A backup has no empty file and none named `*.log`, because cleanup jobs delete those.
 //!
-//! A database with a corrupt table file is not backed up.
+//! A database that has a corrupt file, or lacks an applied write, is not backed up.
 //!
 //! A backup is written under a `.partial` name and renamed only after it has been read back and
 //! verified. Partial backups are never restored, and the next attempt removes them. The manager
@@ -31,6 +31,7 @@ mod files;
 mod manifest;
 pub mod mirror;
 mod name;
+pub(crate) mod paths;
 mod progress;
 mod read;
 pub mod restore;

@@ -199,7 +199,7 @@ fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, 
 }
 
 /// Removes backups such that a crash cannot leave a half-deleted one that looks complete.
-fn remove_finished(
+pub(super) fn remove_finished(
     directory: &Path,
     backups: Vec<ListedBackup>,
 ) -> Result<Vec<PathBuf>, BackupError> {

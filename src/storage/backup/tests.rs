@@ -37,6 +37,7 @@ fn source_info() -> SourceInfo {
         credentials: String::new(),
         created_at: jiff::Timestamp::now(),
         address: "127.0.0.1:1".into(),
+        applied: 0,
         term: 9,
         locked: false,
     }
@@ -137,6 +138,79 @@ async fn corrupt_database_is_not_backed_up() {
         "{error}"
     );
     assert!(list(directory.path()).unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn wiped_records_of_the_live_manifest_fail_the_backup() {
+    for is_followed_by_writes in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let store = TestStore::new();
+        store.db().flush().unwrap();
+        let manifest = crate::storage::db::manifest::current(store.db().path()).unwrap();
+        let intact_bytes = fs::read(&manifest).unwrap().len();
+        create_nodes(&store, 0, 1).await;
+        store.db().flush().unwrap();
+        store.db().verify_manifest().unwrap();
+
+        let mut content = fs::read(&manifest).unwrap();
+        content[intact_bytes..].fill(0);
+        fs::write(&manifest, content).unwrap();
+        if is_followed_by_writes {
+            create_nodes(&store, 1, 2).await;
+        }
+
+        store.db().verify_manifest().unwrap_err();
+        let error = back_up(&store, directory.path(), None).unwrap_err();
+        assert!(error.to_string().contains("MANIFEST-"), "{error}");
+        assert!(list(directory.path()).unwrap().is_empty());
+    }
+}
+
+#[test]
+fn checkpoint_that_is_behind_the_store_is_not_backed_up() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    let checkpoint = temp.path().join("1");
+    store.checkpoint(&checkpoint).unwrap();
+    let plan = Plan {
+        directory: temp.path(),
+        passphrase: None,
+        live_state_dir: None,
+        allowance: Allowance::Privileged,
+    };
+    let source = SourceInfo {
+        applied: store.applied() + 1,
+        ..source_info()
+    };
+
+    let error = write(
+        &plan,
+        &source,
+        &[],
+        &checkpoint,
+        &ring(),
+        &mut ignore_progress(),
+    )
+    .unwrap_err();
+    assert!(
+        matches!(error, BackupError::Db(DbError::Behind { .. })),
+        "{error}"
+    );
+}
+
+#[test]
+fn lost_file_of_options_stops_no_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    // The second time, the option that is set to rewrite the file already has its value.
+    for _ in 0..2 {
+        for file in files_below(store.db().path()) {
+            if file.to_string_lossy().contains("/OPTIONS-") {
+                fs::remove_file(file).unwrap();
+            }
+        }
+        back_up(&store, directory.path(), None).unwrap();
+    }
 }
 
 #[test]

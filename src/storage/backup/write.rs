@@ -55,6 +55,8 @@ pub struct SourceInfo {
     /// The ID of the recovery epoch (see `storage::dir::safety`).
     pub epoch: u64,
     pub address: String,
+    /// The applied index before the checkpoint was taken. The backup fails if it ends earlier.
+    pub applied: u64,
     /// The hard state's term.
     pub term: u64,
     /// True if the node key is encrypted with the unlock key.
@@ -75,7 +77,7 @@ pub struct SmallFile {
     pub mode: u32,
 }
 
-/// Reads the certificates, `node.json`, `state.json` and `raft/FORMAT`.
+/// Reads the certificates, `node.json`, `state.json` and `raft/FORMAT` of a stopped node.
 pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
     let mut small_files = Vec::new();
     let certificates = state_dir.join("certificates");
@@ -422,8 +424,18 @@ fn verify_checkpoint(
         meter.advance(table.bytes as usize)?;
     }
 
-    // Describe the checkpoint itself, since the live store may have moved on.
+    // RocksDB can lose writes and still open cleanly.
+    db.check_batches()?;
     let applied = db.applied()?;
+    if applied.index < source.applied {
+        return Err(BackupError::Db(DbError::Behind {
+            path: database.display().to_string(),
+            found: applied.index,
+            expected: source.applied,
+        }));
+    }
+
+    // Describe the checkpoint itself, since the live store may have moved on.
     let summary = summary::Summary::load(&db.view())?;
     let objects = Table::ALL.map(|table| (table.name().to_owned(), summary.count(table)));
     let manifest = Manifest {

@@ -39,6 +39,12 @@ pub enum DbError {
     LostWrites(String),
     #[error("the database file {0} is corrupt: its last records are missing or unreadable")]
     TruncatedManifest(String),
+    #[error("the files of the database {path} end at entry {found} instead of {expected}")]
+    Behind {
+        path: String,
+        found: u64,
+        expected: u64,
+    },
     #[error("the database file {path} is corrupt: {reason}")]
     CorruptTable { path: String, reason: String },
     #[error(
@@ -67,6 +73,7 @@ impl DbError {
             | DbError::MissingRecord { .. }
             | DbError::LostWrites(_)
             | DbError::TruncatedManifest(_)
+            | DbError::Behind { .. }
             | DbError::CorruptTable { .. } => FailureKind::Corruption,
             DbError::NoSpace(_) => FailureKind::NoSpace,
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,

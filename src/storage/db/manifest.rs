@@ -74,3 +74,11 @@ pub(crate) fn find_damaged(database: &Path) -> Option<PathBuf> {
     }
     find_truncated(database)
 }
+
+/// Returns whether a manifest consists only of intact records. That holds for a database that has
+/// not crashed since it was opened, and for its checkpoints. RocksDB itself skips a zeroed record
+/// without an error, together with the rest of its block.
+pub(super) fn is_complete(manifest: &Path) -> io::Result<bool> {
+    let report = record_file::verify(manifest)?;
+    Ok(report.is_intact() && !report.has_zeroed_records)
+}

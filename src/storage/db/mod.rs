@@ -29,6 +29,7 @@ pub(super) mod table_file;
 mod tests;
 pub(super) mod view;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -482,7 +483,7 @@ impl Db {
         let reason = self.corruption.get()?;
         Some(format!(
             "database is corrupt ({reason}); stop this manager and run `swarm-db rejoin` on its \
-             state directory, or restore a backup if no other manager is healthy"
+             state directory, or `swarm-db salvage` if no other manager is healthy"
         ))
     }
 
@@ -653,12 +654,47 @@ impl Db {
         Ok(applied.index)
     }
 
-    /// Creates a checkpoint in the new directory `target`, using hard links where possible.
+    /// Creates a checkpoint in the new directory `target`, using hard links where possible. Fails
+    /// if the manifest is damaged, because the checkpoint would then open as an earlier state.
     pub fn checkpoint(&self, target: &Path) -> Result<(), DbError> {
         self.check_wal()?;
-        Checkpoint::new(&self.db)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(target))
-            .map_err(|error| rocksdb_error("copy", &self.path, error))
+        let create = || Checkpoint::new(&self.db)?.create_checkpoint(target);
+
+        // RocksDB fails if it cannot copy its file of options, which is never read. Setting an
+        // option writes that file again, and the default family holds no data.
+        let mut created = create();
+        if created
+            .as_ref()
+            .is_err_and(|error| FailureKind::of_rocksdb(error.as_ref()) == FailureKind::Corruption)
+            && self
+                .db
+                .set_options(&[("disable_auto_compactions", "true")])
+                .is_ok()
+        {
+            created = create();
+        }
+        created.map_err(|error| rocksdb_error("copy", &self.path, error))?;
+
+        require_complete_manifest(target)
+    }
+
+    /// Checks that the manifest on the disk leads to the table files in use, without writing
+    /// anything. A concurrent flush or compaction can cause a spurious failure.
+    pub(crate) fn verify_manifest(&self) -> Result<(), DbError> {
+        require_complete_manifest(&self.path)?;
+
+        let names = |db: &DB| -> Result<BTreeSet<String>, DbError> {
+            let files = db
+                .live_files()
+                .map_err(|error| rocksdb_error("list the files of", &self.path, error))?;
+            Ok(files.into_iter().map(|file| file.name).collect())
+        };
+        let mode = OpenMode::ReadOnly(Wal::Ignore);
+        let stored = open_rocksdb(mode, &self.path, &self.options, &self.cache)?;
+        if names(&stored)? != names(&self.db)? {
+            return Err(DbError::LostWrites(self.path.display().to_string()));
+        }
+        Ok(())
     }
 
     /// Returns an integer property, such as `rocksdb.estimate-num-keys`.
@@ -899,6 +935,16 @@ fn open_rocksdb(
                 .map_err(|error| rocksdb_error("open", path, error))
         }
     }
+}
+
+/// Fails unless the manifest of the database at `path` passes [`manifest::is_complete`].
+fn require_complete_manifest(path: &Path) -> Result<(), DbError> {
+    let file = manifest::current(path)
+        .map_err(|error| StateDirError::read(&path.join("CURRENT"), error))?;
+    if !manifest::is_complete(&file).map_err(|error| StateDirError::read(&file, error))? {
+        return Err(DbError::TruncatedManifest(file.display().to_string()));
+    }
+    Ok(())
 }
 
 /// Deletes the WAL of a closed database, which reverts it to its last flush.

@@ -26,6 +26,9 @@ pub(crate) struct RecordReport {
     pub corruptions: Vec<u64>,
     /// The offset of an unreadable region with nothing readable after it.
     pub torn_tail: Option<u64>,
+    /// Whether a block ends in zeros where a record would fit. After a crash that can be
+    /// preallocated space, but otherwise records have been wiped.
+    pub has_zeroed_records: bool,
 }
 
 /// Appends one write to the content of a file.
@@ -94,8 +97,8 @@ impl RecordReport {
                 continue;
             }
 
-            // Preallocated space or block padding.
             if rest.iter().all(|byte| *byte == 0) {
+                self.has_zeroed_records = true;
                 return;
             }
 

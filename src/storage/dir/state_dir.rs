@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
+use super::cached::CachedFile;
 use super::files;
 use super::remedy::{PACKAGED_DIR, shell_word};
 use super::space::{Allowance, FreeSpace, Unit};
@@ -135,11 +136,7 @@ impl StateDirError {
         StateDirError::Unsuitable { path, reason }
     }
 
-    pub(in crate::storage) fn io(
-        operation: &'static str,
-        path: &Path,
-        error: io::Error,
-    ) -> StateDirError {
+    pub(crate) fn io(operation: &'static str, path: &Path, error: io::Error) -> StateDirError {
         let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => "; run as the user who owns the state directory",
             _ if FailureKind::of_io(&error) == FailureKind::NoSpace => {
@@ -171,10 +168,22 @@ pub(crate) enum Access {
 pub struct StateDir {
     path: PathBuf,
     access: Access,
+    settings: CachedFile,
+    manager_list: CachedFile,
     _lock: Option<File>,
 }
 
 impl StateDir {
+    fn new(path: PathBuf, access: Access, lock: Option<File>) -> StateDir {
+        StateDir {
+            settings: CachedFile::new(path.join("node.json")),
+            manager_list: CachedFile::new(path.join("state.json")),
+            path,
+            access,
+            _lock: lock,
+        }
+    }
+
     /// Opens the directory exclusively, creating it if needed. Waits up to 500 ms for the lock.
     pub fn open(path: impl AsRef<Path>) -> Result<StateDir, StateDirError> {
         let path = path.as_ref();
@@ -194,11 +203,7 @@ impl StateDir {
         // The process ID only improves an error message, so a full disk must not fail the open.
         let _ = write_pid(&lock);
 
-        let dir = StateDir {
-            path,
-            access: Access::Exclusive,
-            _lock: Some(lock),
-        };
+        let dir = StateDir::new(path, Access::Exclusive, Some(lock));
         dir.check_links()?;
         Ok(dir)
     }
@@ -246,11 +251,7 @@ impl StateDir {
             take_lock(&path, lock, FlockOperation::NonBlockingLockShared)?;
         }
 
-        Ok(StateDir {
-            path,
-            access: Access::Shared,
-            _lock: lock,
-        })
+        Ok(StateDir::new(path, Access::Shared, lock))
     }
 
     /// Like [`StateDir::open_shared`], for a tool that can read a backup just as well. Its error
@@ -269,6 +270,8 @@ impl StateDir {
         StateDir {
             path: self.path.clone(),
             access: Access::Shared,
+            settings: self.settings.clone(),
+            manager_list: self.manager_list.clone(),
             _lock: None,
         }
     }
@@ -286,11 +289,21 @@ impl StateDir {
     }
 
     pub fn state_json(&self) -> PathBuf {
-        self.path.join("state.json")
+        self.manager_list.path().to_owned()
     }
 
     pub(crate) fn node_json(&self) -> PathBuf {
-        self.path.join("node.json")
+        self.settings.path().to_owned()
+    }
+
+    /// Returns the handle through which `state.json` must be written.
+    pub(crate) fn manager_list(&self) -> &CachedFile {
+        &self.manager_list
+    }
+
+    /// Returns the handle through which `node.json` must be written.
+    pub(crate) fn settings(&self) -> &CachedFile {
+        &self.settings
     }
 
     pub(super) fn worker(&self) -> PathBuf {

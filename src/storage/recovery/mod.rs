@@ -424,7 +424,7 @@ fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
 }
 
 /// Returns the contents of `FORMAT`.
-fn format_text() -> String {
+pub(crate) fn format_text() -> String {
     format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n")
 }
 

@@ -183,7 +183,7 @@ pub enum ManagerRemedy {
     #[strum(to_string = "check its backup directory, then run `swarmctl backup create` there")]
     BackUp,
     #[strum(to_string = "repair that directory, then run `swarmctl backup create` there")]
-    RepairMirror,
+    RepairDirectory,
     #[strum(to_string = "free space for its backups, then run `swarmctl backup create` there")]
     FreeBackupSpace,
     #[strum(

@@ -38,6 +38,20 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         checks.add(Kind::BackupFailed, Warning, name, message, fix);
     }
 
+    // A restart would fail while a file is still damaged, so do not advise one until then.
+    if let Some((path, error)) = backups.unrepaired_files.first_key_value() {
+        let message = format!(
+            "manager {name} cannot rewrite its damaged file {path}, and may not start again: {error}"
+        );
+        let fix = [ManagerRemedy::RepairDirectory];
+        checks.add(Kind::StorageFault, Warning, name, message, fix);
+    } else if !backups.repaired_files.is_empty() {
+        let paths = backups.repaired_files.join(", ");
+        let message = format!("manager {name} has rewritten damaged files from memory: {paths}");
+        let fix = [ManagerRemedy::CheckDisk];
+        checks.add(Kind::StorageFault, Warning, name, message, fix);
+    }
+
     if backups.pruned_for_space {
         let message =
             format!("manager {name} removed its oldest backups early to make room for a new one");
@@ -50,7 +64,7 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
             "Docker's swarm directory on {name} lacks the newest backup: {}",
             backups.mirror_error
         );
-        let fix = [ManagerRemedy::RepairMirror];
+        let fix = [ManagerRemedy::RepairDirectory];
         checks.add(Kind::BackupNotMirrored, Warning, name, message, fix);
     }
 

@@ -327,6 +327,18 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
             .iter()
             .map(|path| path.display().to_string())
             .collect(),
+        repaired_files: state
+            .repairs
+            .repaired
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect(),
+        unrepaired_files: state
+            .repairs
+            .failed
+            .into_iter()
+            .map(|(path, error)| (path.display().to_string(), error))
+            .collect(),
         paused: backups.is_paused(),
         outdated: backups.is_outdated(),
         unsaved_since_unix_seconds: backups.unsaved_since().unwrap_or_default(),
