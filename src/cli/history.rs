@@ -1,22 +1,15 @@
 //! The parts of `swarmctl history` and `swarm-db history` that are the same.
 
-use std::path::Path;
-
 use serde_json::Value;
 use similar::TextDiff;
-use tempfile::TempDir;
 
 use super::output::{message_json, object_json, sanitize, table};
-use super::passphrase::{PassphraseArgs, unseal};
-use super::unlock::UnlockArgs;
+use super::source::Source;
 use crate::api::admin::*;
 use crate::api::time;
-use crate::identity::NodeKey;
 use crate::services::model::history::query::{self, actor_text};
-use crate::storage::dir::state_dir::StateDir;
-use crate::storage::inspect::Inspection;
+use crate::storage::AnyObject;
 use crate::storage::store::ReadTx;
-use crate::storage::{AnyObject, RaftStoreOptions};
 
 const COLUMNS: [&str; 7] = [
     "INDEX", "TIME", "ACTOR", "VIA", "CHANGE", "OBJECT", "DETAIL",
@@ -159,19 +152,12 @@ pub fn render_diff(
     Ok((text.clone(), serde_json::json!({ "diff": text })))
 }
 
-/// Runs `read` on the state in a backup or in the directory of a stopped manager. A sealed backup is
-/// first decrypted into a private temporary directory.
+/// Runs `read` on the state in a backup or in the directory of a stopped manager.
 pub fn read_offline<R>(
-    path: &Path,
-    unlock: &UnlockArgs,
-    passphrase: &PassphraseArgs,
+    source: &Source,
     read: impl FnOnce(&ReadTx) -> anyhow::Result<R>,
 ) -> anyhow::Result<R> {
-    let keys = unlock.read()?;
-    let unsealed = unseal(path, passphrase.read()?.as_ref())?;
-    let dir = StateDir::open_to_read(unsealed.as_ref().map_or(path, TempDir::path))?;
-    let ring = NodeKey::read(&dir, &keys)?.ring()?;
-    let inspection = Inspection::open(dir, &ring, &RaftStoreOptions::default())?;
+    let inspection = &source.inspection;
     if let Some(warning) = inspection.describe_lag() {
         eprintln!("warning: {warning}");
     }

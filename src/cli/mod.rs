@@ -13,5 +13,7 @@ pub mod output;
 pub mod passphrase;
 pub mod progress;
 pub mod restore;
+pub mod source;
 pub mod units;
 pub mod unlock;
+pub mod verdict;

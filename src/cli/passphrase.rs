@@ -1,23 +1,22 @@
 //! The backup passphrase. It comes from a file or the environment, because command lines are
 //! visible to every process on the host.
 
-use super::progress::ByteProgress;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow};
+use zeroize::Zeroizing;
+
 use crate::identity::CaPassphrases;
 use crate::services::backups::read_passphrase;
-use crate::storage::backup::{self, Backup, BackupError, Manifest, Passphrase};
-use anyhow::Context as _;
-use std::fs::Permissions;
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use tempfile::TempDir;
-use zeroize::Zeroizing;
+use crate::storage::backup::{Backup, BackupError, Manifest, Passphrase};
+use crate::storage::dir::state_dir::is_backup;
 
 /// The environment variable with the passphrase.
 pub const PASSPHRASE_ENV: &str = "SWARM_BACKUP_PASSPHRASE";
 
 /// Passphrase options.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct PassphraseArgs {
     /// File with the passphrase of an encrypted backup (default: $SWARM_BACKUP_PASSPHRASE)
     #[arg(long, value_name = "FILE")]
@@ -32,10 +31,68 @@ impl PassphraseArgs {
             None => from_env(),
         }
     }
+
+    /// Opens the encrypted backup at `path` if a passphrase was given, and refuses any other source.
+    /// Returns `None` without a passphrase.
+    ///
+    /// Only the passphrase shows who made a backup. The host that stores it could otherwise swap it
+    /// for a plain backup of another cluster, whose services would run as root after a restore.
+    pub fn open_sealed(&self, path: &Path) -> anyhow::Result<Option<Backup>> {
+        let Some(passphrase) = self.read()? else {
+            return Ok(None);
+        };
+        if path.is_dir() && !is_backup(path) {
+            return Err(self.refusal(path));
+        }
+
+        let backup = Backup::open(path, Some(&passphrase))?;
+        if !backup.is_sealed() {
+            return Err(self.refusal(path));
+        }
+        Ok(Some(backup))
+    }
+
+    /// Refuses the flag for the state directory `path`, which no passphrase protects. The variable
+    /// only gets a warning, because it may be set for all commands on a manager's host.
+    pub fn check_state_dir(&self, path: &Path) -> anyhow::Result<()> {
+        if self.passphrase_file.is_some() {
+            return Err(self.refusal(path));
+        }
+        if is_in_env() {
+            eprintln!(
+                "warning: ignoring ${PASSPHRASE_ENV}: {} is not a backup, so no passphrase protects it",
+                path.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a source that the given passphrase does not protect.
+    pub fn refusal(&self, path: &Path) -> anyhow::Error {
+        let mut steps = Vec::new();
+        if self.passphrase_file.is_some() {
+            steps.push("omit --passphrase-file".to_owned());
+        }
+        if is_in_env() {
+            steps.push(format!("run `unset {PASSPHRASE_ENV}`"));
+        }
+
+        let error = BackupError::NotSealed {
+            path: path.to_owned(),
+        };
+        anyhow!(
+            "{error} or, if you trust this source, {}",
+            steps.join(" and ")
+        )
+    }
+}
+
+fn is_in_env() -> bool {
+    std::env::var_os(PASSPHRASE_ENV).is_some_and(|value| !value.is_empty())
 }
 
 /// Reads the passphrase from the environment, if it is set.
-pub fn from_env() -> anyhow::Result<Option<Passphrase>> {
+fn from_env() -> anyhow::Result<Option<Passphrase>> {
     let Some(value) = std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty()) else {
         return Ok(None);
     };
@@ -43,28 +100,6 @@ pub fn from_env() -> anyhow::Result<Option<Passphrase>> {
     let passphrase =
         Passphrase::new(&bytes).with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
     passphrase.map(Some)
-}
-
-/// Decrypts the backup at `path` into a private temporary directory. Returns `None` if `path` is not
-/// an encrypted backup.
-pub fn unseal(path: &Path, passphrase: Option<&Passphrase>) -> anyhow::Result<Option<TempDir>> {
-    // The objects of an unencrypted backup are readable even if its manifest is damaged.
-    if !matches!(
-        Backup::open(path, None),
-        Err(BackupError::NeedsPassphrase { .. })
-    ) {
-        return Ok(None);
-    }
-
-    let backup = Backup::open(path, passphrase)?;
-    let copy = tempfile::Builder::new()
-        .prefix("swarm-db-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir()
-        .context("cannot create a directory in $TMPDIR")?;
-    ByteProgress::track(|observer| backup::restore::unseal(&backup, copy.path(), observer))
-        .context("cannot decrypt the backup into $TMPDIR")?;
-    Ok(Some(copy))
 }
 
 /// Warns on standard error if a backup needs a root CA passphrase and none is set.

@@ -9,6 +9,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
+use swarm_manager::cli::source::Source;
+use swarm_manager::storage::backup::Passphrase;
 use swarm_manager::storage::dir::state_dir::StateDir;
 
 fn swarm_db(args: &[&str]) -> Output {
@@ -18,6 +20,29 @@ fn swarm_db(args: &[&str]) -> Output {
         .env_remove("SWARM_BACKUP_PASSPHRASE")
         .output()
         .expect("swarm-db runs")
+}
+
+fn swarmctl(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_swarmctl"))
+        .args(args)
+        .env_remove("SWARM_BACKUP_PASSPHRASE")
+        .output()
+        .expect("swarmctl runs")
+}
+
+/// Runs `swarm-db` with a passphrase in its environment.
+fn with_variable(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+        .args(args)
+        .env("SWARM_BACKUP_PASSPHRASE", "correct horse")
+        .output()
+        .expect("swarm-db runs")
+}
+
+#[track_caller]
+fn assert_refused(output: &Output, reason: &str) {
+    assert_contains(&output_text(output), reason);
+    assert_eq!(output.status.code(), Some(1), "{}", output_text(output));
 }
 
 fn output_text(output: &Output) -> String {
@@ -105,6 +130,10 @@ fn locked_backup_requires_unlock_key() {
     let output = swarm_db(&[&["backup", path_text(&dir), path_text(&backups)][..], &key].concat());
     assert!(output.status.success(), "{}", output_text(&output));
     let backup = only_backup_in(&backups);
+    let verified = swarmctl(&["backup", "verify", path_text(&backup)]);
+    assert!(verified.status.success(), "{}", output_text(&verified));
+    assert_contains(&output_text(&verified), "`swarm-db verify ");
+
     let target = temp.path().join("restored");
     let restore = ["restore", path_text(&backup), path_text(&target)];
     let rejection = swarm_db(&restore);
@@ -189,6 +218,102 @@ fn copy_of_a_state_directory_is_restored_unless_it_lacks_a_file() {
     let output = swarm_db(&["get", path_text(&target), "service", &service_name(7)]);
     assert!(output.status.success(), "{}", output_text(&output));
     assert!(read_files(&dir) == before, "the directory was modified");
+}
+
+#[test]
+fn passphrase_refuses_every_source_that_it_does_not_protect() {
+    const OMIT: &str = "if you trust this source, omit --passphrase-file";
+    const UNSET: &str = "if you trust this source, run `unset SWARM_BACKUP_PASSPHRASE`";
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let [dir, swarm, target, file] =
+        ["state", "swarm", "restored", "phrase"].map(|name| temp.path().join(name));
+    create_stopped_manager(&dir, None);
+    fs::write(&file, "correct horse").expect("write the file");
+    let flag = format!("--passphrase-file={}", file.display());
+    let mirrors = swarm.join("swarmd-backup");
+    swarm_db(&["backup", path_text(&dir), path_text(&mirrors)]);
+    let backup = only_backup_in(&mirrors);
+
+    for source in [&backup, &dir, &swarm].map(|path| path_text(path)) {
+        assert_refused(
+            &swarm_db(&["restore", source, path_text(&target), &flag]),
+            OMIT,
+        );
+        assert_refused(
+            &with_variable(&["restore", source, path_text(&target)]),
+            UNSET,
+        );
+        assert_refused(&swarm_db(&["verify", source, &flag]), OMIT);
+        assert_refused(&swarmctl(&["backup", "verify", source, &flag]), OMIT);
+        assert!(!target.exists());
+    }
+
+    // The variable does not keep an operator from checking this host's own state.
+    for command in ["verify", "salvage"] {
+        assert_refused(&with_variable(&[command, path_text(&backup)]), UNSET);
+        let output = output_text(&with_variable(&[command, path_text(&dir)]));
+        assert_contains(&output, "warning: ignoring $SWARM_BACKUP_PASSPHRASE");
+        assert!(!output.contains(UNSET), "{output}");
+    }
+
+    // A forged backup does not pass for a damaged, encrypted one.
+    fs::remove_file(backup.join("BACKUP")).expect("remove the manifest");
+    assert_refused(&with_variable(&["salvage", path_text(&backup)]), UNSET);
+}
+
+/// A killed process leaves this copy behind.
+#[test]
+fn temporary_copy_of_an_encrypted_backup_has_no_key() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let [dir, backups] = ["state", "backups"].map(|name| temp.path().join(name));
+    create_stopped_manager(&dir, None);
+    with_variable(&["backup", path_text(&dir), path_text(&backups)]);
+
+    let passphrase = Passphrase::new(b"correct horse").expect("a valid passphrase");
+    let source =
+        Source::open(&only_backup_in(&backups), &[], Some(&passphrase)).expect("open the backup");
+
+    let files = read_files(source.inspection.dir().path());
+    assert!(!files.is_empty());
+    for (file, content) in files {
+        let text = String::from_utf8_lossy(&content);
+        assert!(
+            !text.contains("PRIVATE KEY") && !text.contains("needle"),
+            "{file:?}"
+        );
+    }
+}
+
+#[test]
+fn salvage_follows_no_symbolic_link() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let [dir, backups, outside] =
+        ["state", "backups", "outside"].map(|name| temp.path().join(name));
+    create_stopped_manager(&dir, None);
+    swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
+    let backup = only_backup_in(&backups);
+    fs::create_dir(dir.join("quarantine")).expect("create the directory");
+
+    for (archive, name) in [
+        (&dir, "LOCK"),
+        (&dir, "certificates"),
+        (&dir, "quarantine"),
+        (&dir, "raft/log"),
+        (&backup, "certificates/swarm-root-ca.crt"),
+        (&backup, "raft/db/1"),
+    ] {
+        let link = archive.join(name);
+        fs::rename(&link, &outside).expect("move the file out");
+        std::os::unix::fs::symlink(&outside, &link).expect("create the link");
+        let before = read_files(temp.path());
+
+        let output = swarm_db(&["salvage", path_text(archive)]);
+        assert_refused(&output, &format!("{name} is a symbolic link"));
+        assert!(read_files(temp.path()) == before, "{name}");
+
+        fs::remove_file(&link).expect("remove the link");
+        fs::rename(&outside, &link).expect("move the file back");
+    }
 }
 
 mod integration {

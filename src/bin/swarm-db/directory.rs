@@ -3,19 +3,17 @@
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
-use tempfile::TempDir;
+use anyhow::ensure;
 
-use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
+use crate::docker::{self, Mode, OnCorruption, TempConversion, is_docker_directory};
 use crate::print::Format;
-use crate::verdict::check_backup;
-use swarm_manager::cli::passphrase::{PassphraseArgs, unseal};
+use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::cli::source::Source;
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::identity::{NodeKey, UnlockKey};
+use swarm_manager::identity::UnlockKey;
 use swarm_manager::raft::{is_diverged, is_incomplete};
-use swarm_manager::storage::RaftStoreOptions;
 use swarm_manager::storage::backup::Passphrase;
-use swarm_manager::storage::dir::state_dir::{StateDir, is_backup};
+use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::Inspection;
 
 /// The arguments that the read-only commands share.
@@ -39,18 +37,26 @@ impl ReadArgs {
 
     /// Opens the directory with unlock keys that have already been read.
     pub fn open_with(&self, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
-        Directory::open(&self.dir, keys, self.passphrase.read()?.as_ref())
+        let passphrase = self.passphrase.read()?;
+        let directory = Directory::open(&self.dir, keys, passphrase.as_ref())?;
+        if passphrase.is_some()
+            && is_backup(&self.dir)
+            && directory.source.sealed_backup().is_none()
+        {
+            eprintln!(
+                "warning: this backup is not encrypted, so the passphrase does not protect it"
+            );
+        }
+        Ok(directory)
     }
 }
 
 /// An open state directory. A Docker Engine's swarm directory is first converted to a temporary
 /// `swarmd` state directory, so that the commands need to read only one format.
 pub struct Directory {
-    pub inspection: Inspection,
+    pub source: Source,
     /// The temporary conversion; `None` for a `swarmd` state directory.
     pub docker: Option<TempConversion>,
-    /// The temporary, decrypted copy of an encrypted backup.
-    pub unsealed: Option<TempDir>,
 }
 
 impl Directory {
@@ -62,35 +68,18 @@ impl Directory {
     ) -> anyhow::Result<Directory> {
         // Docker's format is read by converting it into a temporary state directory.
         if is_docker_directory(path) {
-            let mut source = Source::open(path, keys, OnCorruption::Fail)?;
+            let mut source = docker::Source::open(path, keys, OnCorruption::Fail)?;
             let (inspection, conversion) = TempConversion::create(&mut source, Mode::InPlace)?;
             for warning in &conversion.summary.warnings {
                 eprintln!("warning: {warning}");
             }
             return Ok(Directory {
-                inspection,
+                source: Source::from(inspection),
                 docker: Some(conversion),
-                unsealed: None,
             });
         }
 
-        let unsealed = unseal(path, passphrase)?;
-        let path = unsealed.as_ref().map_or(path, TempDir::path);
-        let inspection = open_inspection(path, keys);
-
-        // If a damaged backup does not open, its manifest tells best which file is to blame.
-        if inspection.is_err() && is_backup(path) {
-            check_backup(path)?;
-        }
-        let inspection = match &unsealed {
-            Some(_) => inspection.context("cannot read the decrypted copy of the backup")?,
-            None => inspection?,
-        };
-        Ok(Directory {
-            inspection,
-            docker: None,
-            unsealed,
-        })
+        Source::open(path, keys, passphrase).map(Directory::from)
     }
 
     /// Prints the warnings for a command that shows the objects, which may not be the latest.
@@ -126,14 +115,17 @@ impl Deref for Directory {
     type Target = Inspection;
 
     fn deref(&self) -> &Inspection {
-        &self.inspection
+        &self.source.inspection
     }
 }
 
-fn open_inspection(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Inspection> {
-    let dir = StateDir::open_to_read(path)?;
-    let ring = NodeKey::read(&dir, keys)?.ring()?;
-    Ok(Inspection::open(dir, &ring, &RaftStoreOptions::default())?)
+impl From<Source> for Directory {
+    fn from(source: Source) -> Directory {
+        Directory {
+            source,
+            docker: None,
+        }
+    }
 }
 
 /// Fails for a Docker Engine's directory. Used by commands that support only `swarmd`'s format.

@@ -21,7 +21,6 @@ mod redact;
 #[path = "../../testutil/reference/commands.rs"]
 mod reference;
 mod restore_source;
-mod verdict;
 
 use std::process::ExitCode;
 
@@ -32,6 +31,7 @@ use commands::{
     restore, stats, verify,
 };
 use swarm_manager::cli::output::{error_chain, print_completion};
+use swarm_manager::cli::verdict;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,4 +1,4 @@
-//! Checks of the files outside `raft/` that a manager needs in order to start.
+//! Checks of the files outside `raft/` of a state directory that a manager needs in order to start.
 
 use std::fs;
 
@@ -10,31 +10,39 @@ use swarm_manager::identity::pki::cert::Expiry;
 use swarm_manager::identity::{KeyFile, NodeKey, RootCa, UnlockKey, tls};
 use swarm_manager::node::daemon::check_settings;
 use swarm_manager::storage::dir::remedy::shell_word;
-use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 
 /// Checks the certificate chain, the keys, the settings and the manager list, and that
 /// the raft data belongs to the node in the certificate.
 pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
+    // A restored backup is started with --force-new-cluster, which accepts an expired certificate.
+    check_with(
+        inspection,
+        unlock_keys,
+        Expiry::ignore_if(inspection.is_backup()),
+    )
+}
+
+/// Like [`check`], for a directory that becomes a backup, and so may have an expired certificate.
+pub fn check_for_backup(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
+    check_with(inspection, unlock_keys, Expiry::Ignore)
+}
+
+fn check_with(
+    inspection: &Inspection,
+    unlock_keys: &[UnlockKey],
+    expiry: Expiry,
+) -> anyhow::Result<()> {
     let dir = inspection.dir();
     dir.check_links()?;
 
     let certificates = dir.certificates();
     let key_file = KeyFile::new(&certificates, NodeKey::read(dir, unlock_keys)?.kek);
 
-    // Changing a file of a backup would make a restore refuse it.
-    let (renewal, deletion) = if is_backup(dir.path()) {
-        (
-            "after a restore, `swarm-db renew-certs` replaces it".to_owned(),
-            "delete it after a restore",
-        )
-    } else {
-        let dir = shell_word(&dir.path().to_string_lossy());
-        (
-            format!("`swarm-db renew-certs {dir}` replaces it"),
-            "it can be deleted",
-        )
-    };
+    let renewal = format!(
+        "`swarm-db renew-certs {}` replaces it",
+        shell_word(&dir.path().to_string_lossy())
+    );
     let error_context =
         |path: &std::path::Path| format!("cannot use {} ({renewal})", path.display());
 
@@ -51,8 +59,6 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
         .validate()
         .with_context(|| error_context(&key_file.key_path()))?;
 
-    // A backup is started with --force-new-cluster, which accepts an expired certificate.
-    let expiry = Expiry::ignore_if(inspection.is_backup());
     let chain = root
         .verify_with(&cert_and_key.certificate_pem, time::system_now(), expiry)
         .with_context(|| error_context(&path))?;
@@ -75,6 +81,7 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
     }
 
     let path = dir.state_json();
-    remotes::load(&path).with_context(|| format!("cannot use {} ({deletion})", path.display()))?;
+    remotes::load(&path)
+        .with_context(|| format!("cannot use {} (it can be deleted)", path.display()))?;
     check_settings(dir)
 }

@@ -32,12 +32,14 @@ impl Origin {
 
         // Take the identity from the best source that is readable: a backup's header, the log, or
         // the certificate.
-        if let Ok(backup) = Backup::open(path, None) {
-            origin.cluster_id = Some(backup.header.cluster_id);
-            origin.node_id = Some(backup.header.node_id);
+        let plain = Backup::open(path, None).ok();
+        if let Some(backup) = directory.source.sealed_backup().or(plain.as_ref()) {
+            origin.cluster_id = Some(backup.header.cluster_id.clone());
+            origin.node_id = Some(backup.header.node_id.clone());
             origin.host = backup
                 .origin
-                .map(|origin| origin.host)
+                .as_ref()
+                .map(|origin| origin.host.clone())
                 .filter(|host| !host.is_empty());
             origin.backed_up = Some(time::rfc3339_secs(backup.header.created_unix_s));
         } else if let Part::Read(LogReport {

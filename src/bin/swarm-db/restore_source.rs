@@ -7,12 +7,14 @@ use tempfile::TempDir;
 
 use crate::directory::{Directory, reject_docker};
 use swarm_manager::api::time;
+use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::manager::recovery::last_write;
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped};
-use swarm_manager::storage::backup::{Backup, Passphrase, list, mirror};
+use swarm_manager::storage::backup::{Backup, list, mirror};
+use swarm_manager::storage::dir::state_dir::is_backup;
 
 /// The backup to restore.
 pub struct Source {
@@ -25,19 +27,13 @@ impl Source {
     /// Opens a backup, a state directory or a pair's swarm directory. Does not change `path`.
     pub fn open(
         path: &Path,
-        passphrase: Option<&Passphrase>,
+        passphrase: &PassphraseArgs,
         keys: &[UnlockKey],
     ) -> anyhow::Result<Source> {
-        // A backup has neither of these, so a half-copied one does not pass for a state directory.
-        if path.join("raft/log").exists() || path.join("raft/MARK").exists() {
-            return Source::from_state_directory(path, keys)
-                .with_context(|| format!("cannot restore the state directory {}", path.display()));
-        }
-
-        // The swarm directory of a paired Engine holds a copy of the manager's newest backup.
-        let mirror = mirror::find(path)?;
+        // The swarm directory of a paired Engine holds a copy of the manager's newest backup. A
+        // backup must not lead to another, because that is not the one that was verified.
+        let mirror = mirror::find(path)?.filter(|_| !is_backup(path));
         let path = mirror.as_ref().map_or(path, |mirror| mirror.path.as_path());
-        reject_docker(path)?;
 
         let inside = list(path).unwrap_or_default();
         if !path.join("BACKUP").exists()
@@ -50,8 +46,22 @@ impl Source {
             );
         }
 
+        if let Some(backup) = passphrase.open_sealed(path)? {
+            return Ok(Source {
+                backup,
+                scratch: None,
+            });
+        }
+
+        // A backup has neither of these, so a half-copied one does not pass for a state directory.
+        if path.join("raft/log").exists() || path.join("raft/MARK").exists() {
+            return Source::from_state_directory(path, keys)
+                .with_context(|| format!("cannot restore the state directory {}", path.display()));
+        }
+
+        reject_docker(path)?;
         Ok(Source {
-            backup: Backup::open(path, passphrase)?,
+            backup: Backup::open(path, None)?,
             scratch: None,
         })
     }
@@ -65,6 +75,7 @@ impl Source {
         );
 
         state.warn_if_unreliable();
+        crate::node_files::check_for_backup(&state, keys)?;
 
         let key = NodeKey::read(state.dir(), keys)?;
         let ring = key.ring()?;
@@ -74,17 +85,13 @@ impl Source {
             directory: scratch.path(),
             passphrase: None,
             locked: key.kek.key().is_some(),
+            key_file: None,
             created_at: jiff::Timestamp::now(),
         };
         let result = ByteProgress::track(|observer| {
             back_up_stopped(state.dir(), &ring, &options, observer)
         })?;
         let mut backup = result.written;
-
-        // No manifest shows whether the copy has all its certificates. Check them in the backup,
-        // where they may have expired.
-        let written = Directory::open(&backup.path, keys, None)?;
-        crate::node_files::check(&written, keys)?;
 
         // `swarmctl cluster recover` must show the age of the data, not that of this backup.
         if let Some(written_at) = last_write(state.dir()) {

@@ -12,6 +12,7 @@ use swarm_manager::cells;
 use swarm_manager::cli::history::{DiffArgs, ListArgs, parse_point, read_offline, render_diff};
 use swarm_manager::cli::output::{self, Format, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::cli::source::Source;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::services::model::history::query;
 
@@ -124,13 +125,18 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
 
     // A backup is read here, and only the selected records are sent to the leader.
     if let Some(path) = &args.from {
-        let selection = read_offline(path, &args.unlock, &args.passphrase, |view| {
+        let context = || format!("cannot restore from {}", path.display());
+        let keys = args.unlock.read()?;
+        let source = match args.passphrase.open_sealed(path).with_context(context)? {
+            Some(backup) => Source::unseal(backup, &keys),
+            None => Source::open(path, &keys, None),
+        };
+        let selection = read_offline(&source.with_context(context)?, |view| {
             Ok(match request.at {
                 Some(_) => query::select(view, &request)?,
                 None => query::select_current(view, &request.stack)?,
             })
         });
-        let context = || format!("cannot restore from {}", path.display());
         request.from_backup = Some(selection.with_context(context)?);
     }
 

@@ -528,18 +528,8 @@ impl KeyFile {
     }
 
     /// Writes the key file with new headers. `kek` must be the KEK that encrypts `block`.
-    fn write_key(
-        &self,
-        mut block: Block,
-        deks: &DekHeaders,
-        kek: &Kek,
-    ) -> Result<(), KeyFileError> {
-        let headers = &mut block.headers;
-        headers.retain(|(name, _)| key_cipher::is_encryption_header(name));
-        headers.extend(deks.to_headers(kek.key()).map_err(KeyFileError::Headers)?);
-        headers.push((KEK_VERSION_HEADER.to_owned(), kek.version.to_string()));
-
-        let pem = block.encode();
+    fn write_key(&self, block: Block, deks: &DekHeaders, kek: &Kek) -> Result<(), KeyFileError> {
+        let pem = encode_with_headers(block, deks, kek).map_err(KeyFileError::Headers)?;
         files::write_atomic(&self.key_path(), pem.as_bytes(), files::PRIVATE_FILE_MODE)?;
         Ok(())
     }
@@ -552,8 +542,21 @@ impl KeyFile {
     }
 }
 
+/// Returns the content of a key file. `kek` must be the KEK that encrypts `block`.
+pub(super) fn encode_with_headers(
+    mut block: Block,
+    deks: &DekHeaders,
+    kek: &Kek,
+) -> Result<Zeroizing<String>, DekError> {
+    let headers = &mut block.headers;
+    headers.retain(|(name, _)| key_cipher::is_encryption_header(name));
+    headers.extend(deks.to_headers(kek.key())?);
+    headers.push((KEK_VERSION_HEADER.to_owned(), kek.version.to_string()));
+    Ok(block.encode())
+}
+
 /// Returns whether the first certificate of a bundle matches `key`.
-fn key_matches_certificate(certificate_pem: &[u8], key: &PrivateKey) -> bool {
+pub(crate) fn key_matches_certificate(certificate_pem: &[u8], key: &PrivateKey) -> bool {
     let Some(block) = pem::first(certificate_pem) else {
         return false;
     };
@@ -602,6 +605,13 @@ impl ParsedKeyFile {
                 self.deks(kek).is_ok() && key_cipher::decrypt(&self.block, kek.key()).is_ok()
             })
             .ok_or(NoMatchingKey)
+    }
+
+    /// Decrypts and validates the private key.
+    pub(super) fn private_key(&self, kek: &Kek) -> Result<PrivateKey, KeyError> {
+        let key = key_cipher::decrypt(&self.block, kek.key())?;
+        key.validate()?;
+        Ok(key)
     }
 
     /// Decrypts the DEK headers.

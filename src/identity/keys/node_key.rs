@@ -8,10 +8,12 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use zeroize::Zeroizing;
 
 use super::dek::DekHeaders;
-use super::key_file::{Kek, KeyFile, ParsedKeyFile};
+use super::key_cipher;
+use super::key_file::{Kek, KeyFile, ParsedKeyFile, encode_with_headers};
 use super::unlock_key::UnlockKey;
 use crate::api::time;
-use crate::storage::backup::Backup;
+use crate::identity::pki::private_key::PrivateKey;
+use crate::storage::backup::{Backup, paths};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -24,6 +26,8 @@ pub struct NodeKey {
     /// Empty unless the file is locked.
     pub kek: Kek,
     pub deks: DekHeaders,
+    /// `None` if it is damaged. The data is readable without it.
+    pub(crate) private_key: Option<PrivateKey>,
 }
 
 impl NodeKey {
@@ -48,8 +52,7 @@ impl NodeKey {
 
     /// Reads the key file of a backup, trying each of the unlock `keys`.
     pub fn of_backup(backup: &Backup, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
-        const KEY_FILE: &str = "certificates/swarm-node.key";
-        let name = backup.path.join(KEY_FILE).display().to_string();
+        let name = backup.path.join(paths::KEY).display().to_string();
 
         let created = time::rfc3339_secs(backup.header.created_unix_s);
         let mut valid_when = format!("at {created}, when the backup was made");
@@ -58,7 +61,12 @@ impl NodeKey {
                 &format!(" (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)");
         }
 
-        NodeKey::parse(&backup.read_small_file(KEY_FILE)?, &name, &valid_when, keys)
+        NodeKey::parse(
+            &backup.read_small_file(paths::KEY)?,
+            &name,
+            &valid_when,
+            keys,
+        )
     }
 
     /// Unlocks a key file's contents. Errors mention the file's `name`, and `valid_when`, a phrase
@@ -86,7 +94,26 @@ impl NodeKey {
         let deks = key_file.deks(&kek);
         let deks =
             deks.map_err(|error| anyhow!("invalid node key {name}: {error}; {LOST_KEY_ADVICE}"))?;
-        Ok(NodeKey { kek, deks })
+        let private_key = key_file.private_key(&kek).ok();
+        Ok(NodeKey {
+            kek,
+            deks,
+            private_key,
+        })
+    }
+
+    /// Returns the content of a key file that has these keys under `kek`. A damaged private key is
+    /// replaced, and the new key needs a new certificate.
+    pub(crate) fn encode(&self, kek: &Kek) -> anyhow::Result<Zeroizing<String>> {
+        let key = match &self.private_key {
+            Some(key) => key.clone(),
+            None => PrivateKey::generate()?,
+        };
+        let block = match kek.key() {
+            Some(password) => key_cipher::encrypt(&key, password)?,
+            None => key.to_block(),
+        };
+        Ok(encode_with_headers(block, &self.deks, kek)?)
     }
 
     /// Returns the keys of the raft data. Fails for a worker, which has none.

@@ -16,7 +16,7 @@ mod launch;
 mod mounts;
 mod pairing;
 mod restored_address;
-mod settings;
+pub(super) mod settings;
 mod status;
 mod volumes;
 

@@ -29,6 +29,8 @@ pub struct OfflineBackupOptions<'a> {
     pub passphrase: Option<&'a Passphrase>,
     /// Whether the node's key file is encrypted with an unlock key (autolock).
     pub locked: bool,
+    /// The content to save instead of that of the key file.
+    pub key_file: Option<&'a [u8]>,
     /// The time that the backup shows.
     pub created_at: jiff::Timestamp,
 }
@@ -108,7 +110,14 @@ fn stage_and_write(
         live_state_dir: None,
         allowance: Allowance::Privileged,
     };
-    let small_files = backup::read_small_files(dir.path())?;
+    let mut small_files = backup::read_small_files(dir.path())?;
+    if let Some(content) = options.key_file
+        && let Some(file) = small_files
+            .iter_mut()
+            .find(|file| file.path == backup::paths::KEY)
+    {
+        file.bytes = content.to_vec().into();
+    }
     let written = backup::write(&target, info, &small_files, &copy, ring, observe)?;
     Ok(OfflineBackup {
         written,

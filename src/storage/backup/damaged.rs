@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize as _;
+use zeroize::Zeroizing;
 
 use super::cipher::{
     CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher, CipherParams, Passphrase,
@@ -18,7 +19,8 @@ use super::cipher::{
 use super::error::BackupError;
 use super::files::{create, read_chunk};
 use super::manifest::{BackupHeader, FileEntry, Manifest};
-use super::read::Backup;
+use super::paths;
+use super::read::{Backup, NodeFiles, SMALL_FILE_BYTES_MAX};
 use super::restore::check_rocksdb_version;
 use crate::storage::db::active::FIRST_NUMBER;
 use crate::storage::dir::files::{children, parent_of};
@@ -36,6 +38,14 @@ pub(crate) struct DamagedBackup {
     /// The contents of the `BACKUP` file, unless that file is damaged.
     pub description: Option<(BackupHeader, Manifest)>,
     cipher: Option<Cipher>,
+}
+
+/// The result of [`DamagedBackup::extract`].
+pub(crate) struct Extracted {
+    pub node_files: NodeFiles,
+    /// The relative paths of the files that are damaged or missing. The content of those files is
+    /// not authenticated.
+    pub damaged: Vec<String>,
 }
 
 #[derive(PartialEq)]
@@ -71,10 +81,12 @@ impl DamagedBackup {
         self.cipher.is_some()
     }
 
-    /// Writes the plaintext of all files to the new directory `target`. Returns the relative paths
-    /// of the files that are damaged or missing. The content of those files is not authenticated.
-    pub(crate) fn extract(&self, target: &Path) -> Result<Vec<String>, BackupError> {
+    /// Writes the plaintext of the database to the new directory `target`. The node's files are
+    /// only read into memory, because they hold the keys to that database.
+    pub(crate) fn extract(&self, target: &Path) -> Result<Extracted, BackupError> {
+        create_dir(target)?;
         let mut damaged = Vec::new();
+        let mut node_files = NodeFiles::new();
         let files: Vec<(String, Option<&FileEntry>)> = match &self.description {
             Some((_, manifest)) => manifest
                 .files
@@ -93,26 +105,54 @@ impl DamagedBackup {
             if entry.is_some_and(|entry| !entry.is_needed()) {
                 continue;
             }
-            if self.extract_file(&name, number, entry, &target.join(&name))? == FileState::Damaged {
+            let source = self.path.join(&name);
+            let Some(input) = unless_damaged(File::open(&source), &source)? else {
+                damaged.push(name);
+                continue;
+            };
+
+            let state = if name.starts_with("raft/db/") {
+                let path = target.join(&name);
+                create_dir(parent_of(&path))?;
+                let mut output = create(&path, FILE_MODE)?;
+                self.read_file(input, &name, number, entry, |chunk| {
+                    output
+                        .write_all(chunk)
+                        .map_err(BackupError::io("write", &path))
+                })?
+            } else {
+                let mut content = Zeroizing::new(Vec::new());
+                let state = self.read_file(input, &name, number, entry, |chunk| {
+                    if (content.len() as u64) < SMALL_FILE_BYTES_MAX {
+                        content.extend_from_slice(chunk);
+                    }
+                    Ok(())
+                })?;
+                if let Some(path) = paths::ALL.into_iter().find(|path| *path == name) {
+                    node_files.insert(path, content);
+                }
+                state
+            };
+            if state == FileState::Damaged {
                 damaged.push(name);
             }
         }
-        Ok(damaged)
+        Ok(Extracted {
+            node_files,
+            damaged,
+        })
     }
 
-    /// Copies a file, including the parts that are damaged.
-    fn extract_file(
+    /// Streams the plaintext of a file to `sink`, including the parts that are damaged.
+    fn read_file(
         &self,
+        input: File,
         name: &str,
         number: u32,
         entry: Option<&FileEntry>,
-        target: &Path,
+        mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<FileState, BackupError> {
         let source = self.path.join(name);
-        create_dir(parent_of(target))?;
-        let Some(input) = unless_damaged(File::open(&source), &source)? else {
-            return Ok(FileState::Damaged);
-        };
         let length = input
             .metadata()
             .map_err(BackupError::io("read", &source))?
@@ -122,7 +162,6 @@ impl DamagedBackup {
             offset: 0,
             length,
         });
-        let mut output = create(target, FILE_MODE)?;
 
         // Copy chunk by chunk. A chunk that fails authentication is decrypted anyway, since most of
         // its bytes may be intact.
@@ -157,9 +196,7 @@ impl DamagedBackup {
             chunk.truncate(remaining);
             remaining -= chunk.len();
             hash.update(&chunk);
-            output
-                .write_all(&chunk)
-                .map_err(BackupError::io("write", target))?;
+            sink(&chunk)?;
             if is_last || remaining == 0 {
                 break;
             }

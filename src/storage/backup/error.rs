@@ -43,6 +43,11 @@ pub enum BackupError {
     NewerRocksDb { path: PathBuf, found: String },
     #[error("the backup {path} is encrypted; give its passphrase with --passphrase-file FILE")]
     NeedsPassphrase { path: PathBuf },
+    #[error(
+        "a passphrase was given, but {path} is not an encrypted backup, so it may have been forged; \
+         restore an intact backup instead"
+    )]
+    NotSealed { path: PathBuf },
     #[error("the passphrase does not open the backup {path}")]
     WrongPassphrase { path: PathBuf },
     #[error("cannot {0}: the cryptographic library failed")]
@@ -77,7 +82,7 @@ impl BackupError {
         move |error| StateDirError::io(operation, &path, error).into()
     }
 
-    pub(super) fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
+    pub(crate) fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
         BackupError::Corrupt {
             path: backup.to_owned(),
             file: file.to_owned(),

@@ -49,7 +49,7 @@ pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
 pub(crate) use read::list_names;
 pub use read::{Backup, list};
-pub(crate) use read::{BackupStatus, ListedBackup};
+pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, prune_for_space, remove_partials};

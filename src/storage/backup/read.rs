@@ -1,5 +1,6 @@
 //! Listing, opening and verifying backups.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
@@ -13,13 +14,17 @@ use super::error::BackupError;
 use super::files::read_chunk;
 use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile, Origin};
 use super::name::BackupName;
+use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
 use crate::storage::dir::files::if_exists;
 
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
 /// Largest file that is read into memory.
-const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The contents of the files outside the database, by their [`paths`].
+pub(crate) type NodeFiles = BTreeMap<&'static str, Zeroizing<Vec<u8>>>;
 
 /// A backup with a validated manifest. Use [`Backup::verify`] to check its files.
 #[derive(Debug)]
@@ -54,7 +59,7 @@ impl Backup {
     }
 
     /// Returns whether the backup is encrypted with a passphrase.
-    pub(crate) fn is_sealed(&self) -> bool {
+    pub fn is_sealed(&self) -> bool {
         self.cipher.is_some()
     }
 
@@ -127,6 +132,21 @@ impl Backup {
             return Err(corrupt("SHA-256 mismatch".into()));
         }
         Ok(())
+    }
+
+    /// Reads the files outside the database into memory.
+    pub(crate) fn read_node_files(&self) -> Result<NodeFiles, BackupError> {
+        let mut files = NodeFiles::new();
+        for path in paths::ALL {
+            if self
+                .manifest
+                .needed_files()
+                .any(|(_, entry)| entry.path == path)
+            {
+                files.insert(path, self.read_small_file(path)?);
+            }
+        }
+        Ok(files)
     }
 
     /// Reads a small file, such as the node key, into memory.

@@ -1,11 +1,11 @@
 //! Restoring a backup into an empty directory.
 
+use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
 use super::error::BackupError;
 use super::files::{create, require_free};
-use super::manifest;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use crate::api::admin::Epoch;
@@ -14,8 +14,8 @@ use crate::storage::db::{Db, DbOptions, ROCKSDB_VERSION, active};
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::staging::Staging;
-use crate::storage::dir::state_dir::{self, BACKUP_FILE, RESTORE_STAGING, StateDir};
-use crate::storage::log::{Identity, LogOptions, RaftLog};
+use crate::storage::dir::state_dir::{self, RESTORE_STAGING, StateDir};
+use crate::storage::log::{Identity, LogOptions, LogPosition, RaftLog};
 
 /// Space for an empty raft log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
@@ -85,26 +85,26 @@ fn fill(
     Ok(staging)
 }
 
-/// Verifies a backup, and writes it without its encryption to the empty directory `target`.
+/// Does [`check`], and meanwhile decrypts `raft/` into the empty directory `target`.
+///
+/// The node's keys are left out, so a killed process leaves only rows that nothing can decrypt.
 pub(crate) fn unseal(
     backup: &Backup,
     target: &Path,
     observe: Observer<'_>,
 ) -> Result<(), BackupError> {
+    check_rocksdb_version(backup)?;
     require_free(target, backup.header.bytes)?;
-    copy_files(backup, target, observe)?;
 
-    let text = manifest::encode(
-        &backup.header,
-        backup.origin.as_ref(),
-        &backup.manifest,
-        None,
-    )?;
-    Ok(state_dir::write_atomic(
-        &target.join(BACKUP_FILE),
-        &text,
-        state_dir::FILE_MODE,
-    )?)
+    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.manifest.needed_bytes());
+    for (number, entry) in backup.manifest.needed_files() {
+        if entry.path.starts_with("raft/") {
+            copy_file(backup, number, &target.join(&entry.path), &mut meter)?;
+        } else {
+            backup.read(number, &mut meter, |_| Ok(()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a backup from a newer major version of RocksDB.
@@ -123,16 +123,42 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
     let mut meter = ProgressMeter::new(observe, Step::Writing, backup.manifest.needed_bytes());
     for (number, entry) in backup.manifest.needed_files() {
         let path = staging.join(&entry.path);
-        state_dir::create_dir(files::parent_of(&path))?;
-        // The manifest may have been edited, so it can only grant read access.
-        let mut file = create(&path, state_dir::FILE_MODE | (entry.mode & 0o044))?;
-
-        backup.read(number, &mut meter, |chunk| {
-            file.write_all(chunk)
-                .map_err(BackupError::io("write", &path))
-        })?;
+        let file = copy_file(backup, number, &path, &mut meter)?;
         files::sync_and_evict(&file).map_err(BackupError::io("sync", &path))?;
         state_dir::sync_dir(files::parent_of(&path))?;
+    }
+    Ok(())
+}
+
+/// Verifies `manifest.files[number]` while copying it to the new file `path`, which is not synced.
+fn copy_file(
+    backup: &Backup,
+    number: usize,
+    path: &Path,
+    meter: &mut ProgressMeter<'_>,
+) -> Result<File, BackupError> {
+    state_dir::create_dir(files::parent_of(path))?;
+    // The manifest may have been edited, so it can only grant read access.
+    let mode = state_dir::FILE_MODE | (backup.manifest.files[number].mode & 0o044);
+    let mut file = create(path, mode)?;
+
+    backup.read(number, meter, |chunk| {
+        file.write_all(chunk)
+            .map_err(BackupError::io("write", path))
+    })?;
+    Ok(file)
+}
+
+/// Fails unless the manifest has the position `at`, at which the backup's database ends.
+pub(crate) fn check_position(backup: &Backup, at: LogPosition) -> Result<(), BackupError> {
+    let index = backup.header.applied;
+    let term = backup.manifest.applied_term;
+    if (at.index, at.term) != (index, term) {
+        let reason = format!(
+            "the database ends at entry {} of term {}, not at entry {index} of term {term}",
+            at.index, at.term
+        );
+        return Err(BackupError::corrupt(&backup.path, "raft/db", reason));
     }
     Ok(())
 }
@@ -141,17 +167,10 @@ fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<
 fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
     let header = &backup.header;
     let manifest = &backup.manifest;
-    let corrupt = |reason: String| BackupError::corrupt(&backup.path, "raft/db", reason);
 
-    // The log will start at the manifest's position, so the database must end there.
     let path = active::database_path(dir, active::FIRST_NUMBER);
     let at = Db::open_read_only(&path, ring, &DbOptions::default())?.applied()?;
-    if (at.index, at.term) != (header.applied, manifest.applied_term) {
-        return Err(corrupt(format!(
-            "the database ends at entry {} of term {}, not at entry {} of term {}",
-            at.index, at.term, header.applied, manifest.applied_term
-        )));
-    }
+    check_position(backup, at)?;
 
     // Create an empty log with the identity and epoch of the member that made the backup.
     for path in [dir.raft_log(), dir.raft_incoming()] {

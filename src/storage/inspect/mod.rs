@@ -26,7 +26,7 @@ use super::db::{Db, View};
 use super::dir::ballast;
 use super::dir::remedy::shell_word;
 use super::dir::state_dir::{StateDir, StateDirError, require_free};
-use super::log::{Overlay, RESTORED_MARKER, RaftLog};
+use super::log::{LogPosition, Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
 use super::records::RecordTable;
 use super::recovery::damaged::{self, Condition};
@@ -185,6 +185,11 @@ impl Inspection {
 
     pub fn dir(&self) -> &StateDir {
         &self.dir
+    }
+
+    /// Returns the last entry that the database has applied, if that is readable.
+    pub(crate) fn applied(&self) -> Option<LogPosition> {
+        self.stores.db.as_ref().ok()?.applied().ok()
     }
 
     /// Returns the applied index with the raft membership at that index, if they are readable.

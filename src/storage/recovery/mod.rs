@@ -432,24 +432,22 @@ pub(crate) fn format_text() -> String {
 fn check_format(dir: &StateDir) -> Result<(), OpenError> {
     let path = dir.raft_format();
     let text = if_exists(fs::read(&path)).map_err(|error| StateDirError::read(&path, error))?;
-    let Some(text) = text else {
-        return Err(validation_error(
-            dir,
-            ValidationError::Format("is missing".into()),
-        ));
-    };
+    check_format_text(text.as_deref()).map_err(|reason| validation_error(dir, reason))
+}
 
-    let text = String::from_utf8_lossy(&text);
+/// Checks the contents of `FORMAT`, which are `None` if the file is missing.
+pub(crate) fn check_format_text(text: Option<&[u8]>) -> Result<(), ValidationError> {
+    let text = text.ok_or_else(|| ValidationError::Format("is missing".into()))?;
+    let text = String::from_utf8_lossy(text);
     let version = text.trim_end().strip_prefix(FORMAT_PREFIX);
-    let reason = match version.and_then(|number| number.parse::<u32>().ok()) {
-        Some(FORMAT_VERSION) => return Ok(()),
-        Some(found) => ValidationError::UnsupportedVersion {
+    match version.and_then(|number| number.parse::<u32>().ok()) {
+        Some(FORMAT_VERSION) => Ok(()),
+        Some(found) => Err(ValidationError::UnsupportedVersion {
             found,
             supported: FORMAT_VERSION,
-        },
-        None => ValidationError::Format("is unreadable".into()),
-    };
-    Err(validation_error(dir, reason))
+        }),
+        None => Err(ValidationError::Format("is unreadable".into())),
+    }
 }
 
 /// Returns the path of the active database, or `None` if the `ACTIVE` file, which names it, is

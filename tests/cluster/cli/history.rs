@@ -115,7 +115,12 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let refusal = try_sh("ctl history restore --stack shop").unwrap_err();
     assert_contains(&refusal, "In the way: service web: secret key not found");
 
-    // The encrypted backup still can, with the secret's value.
+    // A passphrase demands an encrypted backup.
+    let unencrypted = "--from removed/backup-* --passphrase-file passphrase";
+    let refusal = try_sh(&format!("ctl history restore --stack shop {unencrypted}")).unwrap_err();
+    assert_contains(&refusal, "is not an encrypted backup");
+
+    // The encrypted backup still restores the stack, with the secret's value.
     sh("ctl history restore --stack shop --from sealed/backup-* --passphrase-file passphrase");
     assert_contains(&sh("ctl service inspect web"), "A=first");
     assert!(try_sh("printf x | ctl secret create key -").is_err());

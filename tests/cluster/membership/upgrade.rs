@@ -162,6 +162,38 @@ mod slow {
         });
     }
 
+    /// The previous version is `SWARM_TEST_PREVIOUS_SWARMD` with the `swarm-db` beside it, or else
+    /// this build too.
+    #[test]
+    #[ignore = "slow: make test-slow"]
+    fn previous_release_restores_a_backup_of_this_one() {
+        let mut new = Swarmd::start(&[]);
+        new.ctl(&["config", "create", "saved", "/proc/version"]);
+        let file = new.dir.path().join("passphrase");
+        std::fs::write(&file, "correct horse").unwrap();
+        let passphrase = format!("--passphrase-file={}", file.display());
+        let directory = format!("--dir={}", new.dir.path().join("backups").display());
+        let plain = new.ctl(&["backup", "create", &directory]);
+        let sealed = new.ctl(&["backup", "create", &directory, &passphrase]);
+        new.stop();
+
+        for (backup, flag) in [(plain, None), (sealed, Some(passphrase))] {
+            let mut old = Swarmd::prepare(&["--force-new-cluster"]);
+            if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+                old.program = program.into();
+            }
+            let mut restore = std::process::Command::new(old.program.with_file_name("swarm-db"));
+            restore
+                .args(["restore", backup.trim_end()])
+                .arg(old.state_dir())
+                .args(flag);
+            stdout(restore.output().unwrap()).unwrap();
+
+            old.start_and_wait_ready();
+            wait_ctl(&old, "config ls", "saved");
+        }
+    }
+
     /// One manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
     #[test]
     #[ignore = "slow: make test-slow"]

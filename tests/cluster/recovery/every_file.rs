@@ -1,6 +1,7 @@
 //! Every file of a state directory, a backup and an encrypted backup is deleted, truncated and
 //! given a bad bit in turn. The verdict of `swarm-db` must agree with the real start or restore, no
-//! other copy may be harmed, and the printed remedy must work.
+//! other copy may be harmed, and the printed remedy must work. So is every file of a running
+//! manager, whose next backup must be complete or fail.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +11,10 @@ use std::process::{Command, Output};
 use crate::harness::members::read_files;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
-use crate::recovery::mistakes::{FORCE, back_up, create_large_config, set_flags, wait_config};
+use crate::recovery::mistakes::{
+    FORCE, back_up, create_large_config, set_flags, swarm_db, wait_config,
+};
+use swarm_manager::identity::ParsedKeyFile;
 
 const PASSPHRASE: &str = "correct horse";
 /// The configs that every copy holds. The restart puts them into different table files.
@@ -25,6 +29,8 @@ enum Damage {
     Flip,
     Truncate,
     Delete,
+    /// Zeros in place of the second half.
+    Wipe,
 }
 
 impl Damage {
@@ -38,6 +44,7 @@ impl Damage {
         match self {
             Damage::Flip => content[middle] ^= 1,
             Damage::Truncate => content.truncate(middle),
+            Damage::Wipe => content[middle..].fill(0),
             Damage::Delete => return fs::remove_file(file).unwrap(),
         }
         fs::write(file, content).unwrap();
@@ -83,7 +90,10 @@ fn replace_files(dir: &Path, files: &Files) {
     }
 }
 
-fn swarm_db(subcommand: &str, paths: &[&Path]) -> Output {
+/// [`swarm_db`] or [`with_passphrase`].
+type SwarmDb = fn(&str, &[&Path]) -> Output;
+
+fn with_passphrase(subcommand: &str, paths: &[&Path]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg(subcommand)
         .args(paths)
@@ -93,7 +103,7 @@ fn swarm_db(subcommand: &str, paths: &[&Path]) -> Output {
 }
 
 /// Salvages a backup, restores the result to `target`, and returns the report of the salvage.
-fn salvage_and_restore(backup: &Path, target: &Path) -> Result<String, String> {
+fn salvage_and_restore(swarm_db: SwarmDb, backup: &Path, target: &Path) -> Result<String, String> {
     let report = stdout(swarm_db("salvage", &[backup]))?;
     let (_, rest) = report.split_once("are now the backup ").unwrap();
     let salvaged = Path::new(rest.lines().next().unwrap());
@@ -119,7 +129,7 @@ fn create_copies() -> (Swarmd, PathBuf, PathBuf) {
     create_config(&node, "after-the-backup");
     node.stop();
 
-    let sealed = stdout(swarm_db(
+    let sealed = stdout(with_passphrase(
         "backup",
         &[&node.state_dir(), &node.dir.path().join("sealed")],
     ))
@@ -205,7 +215,12 @@ fn inspect_agrees_with_a_start() {
     });
 }
 
-fn check_each_file_of_backup(backup: &Path, others: &[&Path], damages: &[Damage]) {
+fn check_each_file_of_backup(
+    swarm_db: SwarmDb,
+    backup: &Path,
+    others: &[&Path],
+    damages: &[Damage],
+) {
     let mut lost_with_a_table = Vec::new();
     for_each_damage(backup, others, damages, |file, damage| {
         let temp = tempfile::tempdir().unwrap();
@@ -223,7 +238,7 @@ fn check_each_file_of_backup(backup: &Path, others: &[&Path], damages: &[Damage]
             for text in texts {
                 assert_contains(&text, &format!("swarm-db salvage {}`", backup.display()));
             }
-            match salvage_and_restore(backup, &target) {
+            match salvage_and_restore(swarm_db, backup, &target) {
                 Ok(report) => assert_usable(&target, &report),
                 Err(error) => {
                     // Only the files with the salt, the data key and the root CA are indispensable.
@@ -248,13 +263,23 @@ fn check_each_file_of_backup(backup: &Path, others: &[&Path], damages: &[Damage]
 #[test]
 fn verify_agrees_with_the_restore_of_a_backup() {
     let (node, backup, sealed) = create_copies();
-    check_each_file_of_backup(&backup, &[&node.state_dir(), &sealed], &Damage::ALL);
+    check_each_file_of_backup(
+        swarm_db,
+        &backup,
+        &[&node.state_dir(), &sealed],
+        &Damage::ALL,
+    );
 }
 
 /// Each command derives the key anew, which is slow, so each kind of damage has its own test.
 fn check_encrypted_backup(damage: Damage) {
     let (node, backup, sealed) = create_copies();
-    check_each_file_of_backup(&sealed, &[&node.state_dir(), &backup], &[damage]);
+    check_each_file_of_backup(
+        with_passphrase,
+        &sealed,
+        &[&node.state_dir(), &backup],
+        &[damage],
+    );
 }
 
 #[test]
@@ -278,7 +303,7 @@ fn bad_bit_in_an_encrypted_backup_costs_only_the_object_that_it_hits() {
     create_config(&node, "small");
     create_large_config(&node, "large");
     node.stop();
-    let sealed = stdout(swarm_db(
+    let sealed = stdout(with_passphrase(
         "backup",
         &[&node.state_dir(), &node.dir.path().join("sealed")],
     ))
@@ -294,7 +319,7 @@ fn bad_bit_in_an_encrypted_backup_costs_only_the_object_that_it_hits() {
     Damage::Flip.apply(&table);
     fs::remove_file(backup.join("certificates/swarm-node.crt")).unwrap();
 
-    let report = salvage_and_restore(backup, &node.state_dir()).unwrap();
+    let report = salvage_and_restore(with_passphrase, backup, &node.state_dir()).unwrap();
     assert_contains(&report, &format!("{} is damaged", table.display()));
     assert_contains(&report, "Lost: 1 of 2 config objects");
     assert_contains(&report, ": large\n");
@@ -307,4 +332,242 @@ fn bad_bit_in_an_encrypted_backup_costs_only_the_object_that_it_hits() {
     node.start_and_wait_ready();
     wait_config(&node, "small");
     create_config(&node, "large");
+}
+
+/// A part of the path of each kind of file that a running manager has.
+const LIVE_FILES: [&str; 22] = [
+    "state/LOCK",
+    "node.json",
+    "state.json",
+    "swarm-node.crt",
+    "swarm-node.key",
+    "swarm-root-ca.crt",
+    "safety/",
+    "raft/FORMAT",
+    "raft/MARK",
+    "raft/BALLAST",
+    "raft/log/",
+    "db/ACTIVE",
+    "1/CURRENT",
+    "1/IDENTITY",
+    "1/LOCK",
+    "1/LOG",
+    "1/MANIFEST-",
+    "1/OPENED",
+    "1/OPTIONS-",
+    "1/SALT",
+    ".log",
+    ".sst",
+];
+/// The files that a backup takes from the manager's memory.
+const CACHED_FILES: [&str; 5] = [
+    "node.json",
+    "state.json",
+    "swarm-node.crt",
+    "swarm-root-ca.crt",
+    "raft/FORMAT",
+];
+
+/// Damages the newest file of one of [`LIVE_FILES`], and returns its path and former content.
+fn damage_live_file(node: &Swarmd, kind: &str, damage: Damage) -> (PathBuf, Vec<u8>) {
+    // The ballast only reserves space, and would be slow to read in full.
+    fs::write(node.state_dir().join("raft/BALLAST"), "ballast").unwrap();
+    let files = read_files(&node.state_dir());
+    let is_of = |file: &Path, kind: &str| {
+        file.strip_prefix(node.dir.path())
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .contains(kind)
+    };
+    for file in files.keys() {
+        assert!(
+            LIVE_FILES.iter().any(|kind| is_of(file, kind)),
+            "{file:?} is not tested"
+        );
+    }
+
+    let (file, content) = files
+        .into_iter()
+        .filter(|(file, _)| is_of(file, kind))
+        .max_by_key(|(file, content)| {
+            (
+                !content.is_empty(),
+                file.extension() == Some("raftlog".as_ref()),
+            )
+        })
+        .expect(kind);
+    if !content.is_empty() || damage == Damage::Delete {
+        damage.apply(&file);
+    }
+    (file, content)
+}
+
+fn wait_until_doctor_names(node: &Swarmd, file: &Path) {
+    wait_for("doctor names the file", TIMEOUT, || {
+        let report = output_text(&node.ctl_output(&["doctor"]));
+        report.find(file.to_str().unwrap()).ok_or(report)
+    });
+}
+
+/// Asserts that `backup` verifies, and restores every config of [`check_live_file`].
+fn assert_complete(node: &Swarmd, backup: &Path) {
+    node.ctl(&["backup", "verify", backup.to_str().unwrap()]);
+    let target = node.dir.path().join("restored");
+    stdout(swarm_db("restore", &[backup, &target])).unwrap();
+
+    let inspection = stdout(swarm_db("inspect", &[&target])).unwrap();
+    for name in ["backed-up", "before-damage", "after-damage"] {
+        assert_contains(&inspection, name);
+    }
+}
+
+fn check_live_file(kind: &str, damage: Damage) {
+    // Make an intact backup, and write both before and after the damage.
+    let mut node = Swarmd::prepare(&[]);
+    let dir = node.state_dir();
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join("node.json"), r#"{"own_addrs": ["192.0.2.1"]}"#).unwrap();
+    node.start_and_wait_ready();
+    create_config(&node, "backed-up");
+    let intact = back_up(&node);
+    let intact_files = read_files(&intact);
+    create_config(&node, "before-damage");
+    let (file, content) = damage_live_file(&node, kind, damage);
+    create_config(&node, "after-damage");
+
+    let directory = intact.parent().unwrap().to_str().unwrap();
+    let result = stdout(node.ctl_output(&["backup", "create", "--dir", directory]));
+    println!("{damage:?} {kind}: {result:?}");
+    assert!(
+        read_files(&intact) == intact_files,
+        "the intact backup has changed"
+    );
+
+    let error = match result {
+        Ok(backup) => {
+            assert_complete(&node, Path::new(backup.trim_end()));
+            if CACHED_FILES.contains(&kind) {
+                wait_until_doctor_names(&node, &file);
+                assert_eq!(fs::read(&file).unwrap(), content);
+            }
+            return;
+        }
+        Err(error) => error,
+    };
+
+    // Only the key and the database may stop a backup, and their remedies must lose no write.
+    if kind == "swarm-node.key" {
+        wait_until_doctor_names(&node, &file);
+        assert_contains(&error, "another manager");
+        let token = node.token("manager");
+        let other = Swarmd::start(&["--join-addr", &node.remote(), "--join-token", &token]);
+        wait_config(&other, "after-damage");
+        return assert_complete(&other, &back_up(&other));
+    }
+
+    assert!(["1/MANIFEST-", ".sst"].contains(&kind), "{error}");
+    wait_until_doctor_names(&node, &file);
+    assert_contains(&error, &format!("`swarm-db verify {}`", dir.display()));
+    node.stop();
+    let verdict = output_text(&swarm_db("verify", &[&dir]));
+    if !verdict.contains("start the manager as usual") {
+        follow_remedy(&verdict, &dir, &file).unwrap();
+        set_flags(&mut node, &[FORCE]);
+    }
+    node.start_and_wait_ready();
+    assert_complete(&node, &back_up(&node));
+}
+
+fn check_live_files(damage: Damage) {
+    for kind in LIVE_FILES {
+        check_live_file(kind, damage);
+    }
+}
+
+#[test]
+fn backup_is_complete_or_fails_after_a_live_file_gets_a_bad_bit() {
+    check_live_files(Damage::Flip);
+}
+
+#[test]
+fn backup_is_complete_or_fails_after_a_live_file_is_truncated() {
+    check_live_files(Damage::Truncate);
+}
+
+#[test]
+fn backup_is_complete_or_fails_after_a_live_file_is_deleted() {
+    check_live_files(Damage::Delete);
+}
+
+#[test]
+fn backup_is_complete_or_fails_after_a_live_file_is_wiped() {
+    check_live_files(Damage::Wipe);
+}
+
+/// Such a file matches the manifest. Managers before version 0.8 made such backups too.
+#[test]
+fn file_that_was_damaged_before_its_backup_is_found_and_salvaged() {
+    let (node, ..) = create_copies();
+    let dir = node.state_dir();
+    fs::write(dir.join("node.json"), "{    }").unwrap();
+    let intact = read_files(&dir);
+
+    for name in [
+        "node.json",
+        "state.json",
+        "certificates/swarm-node.crt",
+        "certificates/swarm-root-ca.crt",
+    ] {
+        let temp = tempfile::tempdir().unwrap();
+        let target = temp.path().join("state");
+        replace_files(&dir, &intact);
+        Damage::Truncate.apply(&dir.join(name));
+
+        let written = swarm_db("backup", &[&dir, temp.path()]);
+        let path = String::from_utf8(written.stdout.clone()).unwrap();
+        let backup = Path::new(path.trim_end());
+        for refusal in [
+            written,
+            node.ctl_output(&["backup", "verify", path.trim_end()]),
+            swarm_db("verify", &[backup]),
+            swarm_db("restore", &[backup, &target]),
+        ] {
+            let text = output_text(&refusal);
+            assert!(!refusal.status.success(), "{text}");
+            assert_contains(&text, name);
+            assert_contains(&text, &format!("swarm-db salvage {}`", backup.display()));
+        }
+
+        let report = salvage_and_restore(swarm_db, backup, &target).unwrap();
+        assert_contains(&report, &format!("{name} is damaged"));
+        assert_eq!(report.contains("Lost:"), name == "node.json", "{report}");
+        assert_usable(&target, "");
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn killed_salvage_of_an_encrypted_backup_leaves_no_usable_key() {
+    let (_node, _, sealed) = create_copies();
+    let temp = tempfile::tempdir().unwrap();
+
+    let killed = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
+        .arg("salvage")
+        .arg(&sealed)
+        .env("SWARM_BACKUP_PASSPHRASE", PASSPHRASE)
+        .env("TMPDIR", temp.path())
+        .env("SWARM_TEST_KILL_AT", "backup::before_rename:1")
+        .output()
+        .unwrap();
+    assert_eq!(killed.status.code(), None, "{}", output_text(&killed));
+
+    let left = read_files(temp.path());
+    let keys = left
+        .iter()
+        .filter(|(file, _)| file.ends_with("swarm-node.key"));
+    let locked: Vec<bool> = keys
+        .filter_map(|(_, content)| Some(ParsedKeyFile::parse(content)?.is_locked()))
+        .collect();
+    assert_eq!(locked, [true]);
 }

@@ -35,7 +35,9 @@ fn unpack(Fixture(name, written_at): Fixture, flags: &[&str]) -> Swarmd {
 fn run_offline(node: &Swarmd, args: &str) -> std::process::Output {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     command.current_dir(node.dir.path()).args(args.split(' '));
-    command.env("SWARM_BACKUP_PASSPHRASE", "correct horse");
+    if args.contains(" encrypted-backup") {
+        command.env("SWARM_BACKUP_PASSPHRASE", "correct horse");
+    }
     command.envs(node.env.clone()).output().unwrap()
 }
 
@@ -71,6 +73,25 @@ async fn backup_is_restored() {
     let backup = node.dir.path().join("backup");
     stdout(swarm_db("restore", &[&backup, &node.state_dir()])).unwrap();
     assert_serves_fixture(&mut node).await;
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn earlier_backups_verify_although_their_certificates_have_expired() {
+    const THIRTY_YEARS_SECS: i64 = 30 * 365 * 24 * 3600;
+    for fixture in [
+        RELEASE_0_2_0,
+        RELEASE_0_3_0,
+        RELEASE_0_4_0,
+        RELEASE_0_5_0,
+        RELEASE_0_6_0,
+        RELEASE_0_7_0,
+    ] {
+        let node = unpack(fixture, &[]);
+        node.set_clock(THIRTY_YEARS_SECS);
+        offline(&node, "verify backup");
+        offline(&node, "verify encrypted-backup");
+    }
 }
 
 /// Earlier versions backed up an empty WAL, and RocksDB's diagnostic log, lock and options.

@@ -8,7 +8,9 @@ use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
+use swarm_manager::node::offline::node_files;
 use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped};
+use swarm_manager::storage::dir::remedy::shell_word;
 use swarm_manager::storage::dir::state_dir::StateDir;
 
 #[derive(clap::Args)]
@@ -43,6 +45,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         directory: &args.to,
         passphrase: passphrase.as_ref(),
         locked: key.kek.key().is_some(),
+        key_file: None,
         created_at: jiff::Timestamp::now(),
     };
     let result = ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
@@ -54,5 +57,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         );
     }
     let _ = writeln!(io::stdout(), "{}", result.written.path.display());
+
+    // A backup with a damaged certificate or setting is kept, because its data can be salvaged.
+    node_files::check(&result.written, Some(&key)).inspect_err(|_| {
+        let dir = shell_word(&args.dir.to_string_lossy());
+        eprintln!("The node's own file is damaged too; `swarm-db verify {dir}` names the remedy.");
+    })?;
     Ok(Outcome::Success)
 }

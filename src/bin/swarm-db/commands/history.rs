@@ -35,7 +35,8 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let request = args.list.request();
     reject_docker(&read.dir)?;
 
-    let (text, json) = read_offline(&read.dir, &read.unlock, &read.passphrase, |view| {
+    let directory = read.open()?;
+    let (text, json) = read_offline(&directory.source, |view| {
         if !args.diff {
             return args.list.render(&query::list(view, &request)?);
         }

@@ -9,11 +9,12 @@ use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
 use crate::docker::Summary;
 use crate::hostnames::Hostnames;
+use crate::node_files;
 use crate::origin::Origin;
 use crate::print::{self, Document, Format, List};
-use crate::{node_files, verdict};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, sanitize, table};
+use swarm_manager::cli::verdict;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::manager::recovery::is_fenced;
 use swarm_manager::raft::is_diverged;
@@ -42,11 +43,11 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
     let mut inspection = args.read.open_with(&keys)?;
-    inspection.inspection.verify_database();
+    inspection.source.inspection.verify_database();
 
     // Judge the original first. A repaired copy then takes its place, to list the objects.
     let status = status(&inspection, &args.read.dir, &keys);
-    let damage = inspection.inspection.read_past_damage();
+    let damage = inspection.source.inspection.read_past_damage();
     let mut report = inspection.report();
     report.startup = status;
 
@@ -55,7 +56,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     if let Some(docker) = &inspection.docker {
         describe_docker_source(&mut report, &args.read.dir, &docker.summary);
     }
-    if inspection.unsealed.is_some() {
+    if inspection.source.sealed_backup().is_some() {
         report.state_dir = args.read.dir.display().to_string();
         if let Part::Read(db) = &mut report.database {
             db.path = args.read.dir.join("raft/db").display().to_string();
@@ -94,9 +95,9 @@ fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupSta
         text: verdict::describe_refusal(&error).unwrap_or_else(|| error_chain(&error)),
     };
     if is_backup(path)
-        && let Err(error) = verdict::check_backup(inspection.dir().path())
+        && let Err(error) = inspection.source.check_backup(keys)
     {
-        return unusable(error.into());
+        return unusable(error);
     }
     if !startup.usable {
         if inspection.is_corrupt() {
@@ -104,7 +105,9 @@ fn status(inspection: &Directory, path: &Path, keys: &[UnlockKey]) -> StartupSta
         }
         return startup;
     }
-    if let Err(error) = node_files::check(inspection, keys) {
+    if !is_backup(path)
+        && let Err(error) = node_files::check(inspection, keys)
+    {
         return unusable(error);
     }
 

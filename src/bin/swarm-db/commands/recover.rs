@@ -7,10 +7,10 @@ use tempfile::TempDir;
 
 use super::Outcome;
 use crate::directory::reject_docker;
-use crate::verdict::salvage_sealed_command;
 use swarm_manager::cli::output::print_line;
-use swarm_manager::cli::passphrase;
+use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::cli::verdict::salvage_sealed_command;
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::node::offline;
 use swarm_manager::storage::backup::BackupError;
@@ -64,6 +64,7 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
             .with_context(|| format!("cannot salvage the backup {}", args.dir.display()));
     }
 
+    PassphraseArgs::default().check_state_dir(&args.dir)?;
     let keys = args.unlock.read()?;
     let passphrases = CaPassphrases::from_env()?;
     let salvage = offline::salvage(&args.dir, &keys, &passphrases).context("cannot salvage")?;
@@ -82,9 +83,10 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
 fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
     let output = TempDir::with_prefix("swarm-db-salvaged-")
         .context("cannot create a directory in $TMPDIR")?;
-    let salvaged = offline::salvage_backup(
+    let passphrase = PassphraseArgs::default();
+    let salvaged = offline::backup::salvage_backup(
         &args.dir,
-        passphrase::from_env()?.as_ref(),
+        passphrase.read()?.as_ref(),
         output.path(),
         &args.unlock.read()?,
         &CaPassphrases::from_env()?,
@@ -96,6 +98,7 @@ fn salvage_backup(args: &SalvageArgs) -> anyhow::Result<Outcome> {
                 salvage_sealed_command(&args.dir)
             )
         }
+        Some(BackupError::NotSealed { path }) => passphrase.refusal(path),
         _ => error,
     })?;
 

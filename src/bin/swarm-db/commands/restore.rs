@@ -11,8 +11,9 @@ use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
 use swarm_manager::node::daemon::{Adopted, adopt_address, start_remedy};
+use swarm_manager::node::offline::node_files;
 use swarm_manager::storage::backup::{self, Backup};
-use swarm_manager::storage::dir::remedy::Remedy;
+use swarm_manager::storage::dir::remedy::{Remedy, shell_word};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -40,8 +41,18 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let Source {
         backup,
         scratch: _scratch,
-    } = Source::open(&args.backup, args.passphrase.read()?.as_ref(), &keys)?;
-    let ring = NodeKey::of_backup(&backup, &keys)?.ring()?;
+    } = Source::open(&args.backup, &args.passphrase, &keys)?;
+    let key = NodeKey::of_backup(&backup, &keys)?;
+    let ring = key.ring()?;
+
+    match node_files::check(&backup, Some(&key)) {
+        Err(error) if node_files::lacks_only_certificate(&backup, &error) => eprintln!(
+            "Warning: the backup has no node certificate. Before you start swarmd, run `swarm-db \
+             renew-certs {}`.",
+            shell_word(&args.dir.to_string_lossy())
+        ),
+        result => result?,
+    }
     warn_if_ca_passphrase_missing(&backup.manifest);
 
     // Finish every step in the staging directory, so that a failure leaves the target empty.
@@ -60,7 +71,11 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir: &Path) -> String {
     let header = &backup.header;
     let manifest = &backup.manifest;
-    let objects: u64 = manifest.objects.values().sum();
+    let objects: u64 = manifest
+        .objects
+        .values()
+        .copied()
+        .fold(0, u64::saturating_add);
     let mut text = format!(
         "restored {objects} objects of cluster {} as of entry {} into {}\n",
         header.cluster_id,

@@ -3,18 +3,19 @@
 use std::io::Write;
 use std::path::Path;
 
-use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::Outcome;
 use super::index_report;
 use crate::directory::{Directory, ReadArgs};
-use crate::docker::{Corruption, Summary};
+use crate::docker::{Corruption, Summary, is_docker_directory};
+use crate::node_files;
 use crate::print::{self, Format};
-use crate::{node_files, verdict};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{error_chain, table};
+use swarm_manager::cli::source::Source;
+use swarm_manager::cli::verdict;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::verify::{Part, PartSummary, Verification};
@@ -53,7 +54,7 @@ struct Output<'a> {
 
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let keys = args.read.unlock.read()?;
-    let inspection = match args.read.open_with(&keys) {
+    let inspection = match open(&args.read, &keys) {
         Ok(inspection) => inspection,
         Err(error) => return report_open_error(&args.read, error),
     };
@@ -88,6 +89,17 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         }
     })?;
     Ok(Outcome::from_intact(is_clean))
+}
+
+/// Opens the directory, unless a passphrase was given that does not protect it.
+fn open(args: &ReadArgs, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
+    let path = &args.dir;
+    if path.is_dir() && !is_backup(path) && !is_docker_directory(path) {
+        args.passphrase.check_state_dir(path)?;
+    } else if let Some(backup) = args.passphrase.open_sealed(path)? {
+        return Source::unseal(backup, keys).map(Directory::from);
+    }
+    Directory::open(path, keys, None)
 }
 
 /// Reports corruption that kept the directory from opening as JSON or YAML, if one of those was
@@ -133,37 +145,10 @@ fn verify_files(
     path: &Path,
     keys: &[UnlockKey],
 ) -> anyhow::Result<Verification> {
-    let style = ProgressStyle::with_template("{msg:20} {bytes} of {total_bytes}")?;
-    let bar = ProgressBar::new(0).with_style(style);
-    let mut verification = inspection.verify(&mut |part, done_bytes, total_bytes| {
-        bar.set_message(part.name_and_unit().0);
-        bar.set_length(total_bytes);
-        bar.set_position(done_bytes);
-    })?;
-    bar.finish_and_clear();
-
-    // A backup's files must also match the hashes in its manifest.
-    if is_backup(path) {
-        match verdict::check_backup(inspection.dir().path()) {
-            Ok(backup) => verification.parts.push(PartSummary {
-                part: Part::BackupFiles,
-                verified: backup
-                    .manifest
-                    .files
-                    .iter()
-                    .filter(|file| file.is_needed())
-                    .count() as u64,
-                bytes: backup.header.bytes,
-            }),
-            Err(error) => {
-                // Skip the node files, whose remedies would change the backup.
-                verification.add_fault(Part::BackupFiles, path, None, error);
-                return Ok(verification);
-            }
-        }
-    }
-
-    if let Err(error) = node_files::check(inspection, keys) {
+    let mut verification = inspection.source.verify(path, keys)?;
+    if !is_backup(path)
+        && let Err(error) = node_files::check(inspection, keys)
+    {
         verification.add_fault(Part::NodeFiles, path, None, error_chain(&error));
     }
     Ok(verification)

@@ -53,7 +53,7 @@ impl Source {
         }
 
         let certificates = path.join("certificates");
-        let NodeKey { kek, deks } = read_node_key(&certificates, keys)?;
+        let NodeKey { kek, deks, .. } = read_node_key(&certificates, keys)?;
         let cert_and_key = KeyFile::new(&certificates, kek.clone()).peek()?;
         let chain = Certificate::parse_bundle(&cert_and_key.certificate_pem)?;
         let subject = chain

@@ -18,10 +18,13 @@ use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, print_text, print_text_or_message, table};
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::cli::source::{Source, check_without_key};
 use swarm_manager::cli::units::age;
+use swarm_manager::cli::verdict;
 use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::rpc::admin::to_backup_info;
 use swarm_manager::storage::backup::{self, Backup};
+use swarm_manager::storage::dir::remedy::shell_word;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -48,7 +51,7 @@ pub enum Command {
         #[arg(long)]
         dir: Option<PathBuf>,
     },
-    /// Verify the checksums of a backup, without contacting a manager
+    /// Verify that a backup can be restored, without contacting a manager
     #[command(
         after_help = "Example:\n  swarmctl backup verify /var/backups/swarmd/backup-abc-20260101T020000-000"
     )]
@@ -193,19 +196,57 @@ fn list_offline(dir: &Path, format: Format) -> anyhow::Result<()> {
 }
 
 fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
-    let backup = Backup::open(path, passphrase.read()?.as_ref())?;
-    ByteProgress::track(|observer| backup.verify(observer))?;
+    match check(path, passphrase) {
+        Ok(report) => print_text(&report),
+        Err(error) => Err(verdict::describe_refusal(&error).map_or(error, anyhow::Error::msg)),
+    }
+}
+
+/// Runs the checks of `swarm-db verify`, as far as they need no unlock key. Returns the report.
+fn check(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<String> {
+    let backup = match passphrase.open_sealed(path)? {
+        Some(backup) => backup,
+        None => Backup::open(path, None)?,
+    };
     warn_if_ca_passphrase_missing(&backup.manifest);
 
-    let header = &backup.header;
-    let manifest = &backup.manifest;
-    let objects: u64 = manifest.objects.values().sum();
-    print_text(&format!(
+    let objects = backup
+        .manifest
+        .objects
+        .values()
+        .copied()
+        .fold(0, u64::saturating_add);
+    let report = format!(
         "verified: index {}, {objects} objects, {} files, {} bytes\n",
-        header.applied,
-        manifest.files.len(),
-        header.bytes
-    ))
+        backup.header.applied,
+        backup.manifest.files.len(),
+        backup.header.bytes
+    );
+
+    if backup.manifest.locked {
+        check_without_key(&backup)?;
+        let path = shell_word(&path.to_string_lossy());
+        let flag = if backup.is_sealed() {
+            " --passphrase-file FILE"
+        } else {
+            ""
+        };
+        return Ok(format!(
+            "{report}The backup is locked, so its key and objects were not read. To check those \
+             too, run `swarm-db verify {path} --unlock-key-file FILE{flag}`.\n"
+        ));
+    }
+
+    let source = if backup.is_sealed() {
+        Source::unseal(backup, &[])?
+    } else {
+        Source::open(path, &[], None)?
+    };
+    // The comparison with the manifest comes last, and tells best which file is to blame.
+    if let Some(fault) = source.verify(path, &[])?.faults.last() {
+        bail!("{}; {}", fault.reason, verdict::remedy(path));
+    }
+    Ok(report)
 }
 
 /// Summarizes the backup schedule in one line.

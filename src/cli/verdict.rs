@@ -1,22 +1,13 @@
-//! The checks and remedies that `inspect`, `verify` and `restore` share, so that they agree on
-//! whether a directory is usable.
+//! The remedies that `inspect`, `verify` and `restore` give for an unusable directory.
 
 use std::path::Path;
 
-use swarm_manager::cli::output::error_chain;
-use swarm_manager::cli::passphrase::PASSPHRASE_ENV;
-use swarm_manager::cli::progress::ByteProgress;
-use swarm_manager::storage::OpenError;
-use swarm_manager::storage::backup::{Backup, BackupError, restore};
-use swarm_manager::storage::dir::remedy::{Remedy, shell_word};
-use swarm_manager::storage::dir::state_dir::is_backup;
-
-/// Checks an unencrypted backup as a restore does.
-pub fn check_backup(path: &Path) -> Result<Backup, BackupError> {
-    let backup = Backup::open(path, None)?;
-    ByteProgress::track(|observer| restore::check(&backup, observer))?;
-    Ok(backup)
-}
+use super::output::error_chain;
+use super::passphrase::PASSPHRASE_ENV;
+use crate::storage::OpenError;
+use crate::storage::backup::{Backup, BackupError};
+use crate::storage::dir::remedy::{Remedy, shell_word};
+use crate::storage::dir::state_dir::is_backup;
 
 /// Returns the remedy for corrupt data in the state directory or backup at `path`.
 pub fn remedy(path: &Path) -> String {

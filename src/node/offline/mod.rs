@@ -4,8 +4,10 @@
 //! None deletes the data that it replaces, and each can be repeated after an interruption. All
 //! functions block.
 
-use std::fs;
-use std::ops::ControlFlow;
+pub mod backup;
+pub mod node_files;
+
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -14,34 +16,26 @@ use anyhow::{Context as _, bail, ensure};
 use super::{addresses, preflight};
 use crate::agent::remotes;
 use crate::api::roles::Role;
-use crate::api::types::Cluster;
 use crate::identity::enroll::start::read_subject;
 use crate::identity::pki::cert::Subject;
-use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey, tls};
+use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey};
 use crate::manager::offline_renewal::renew_certificate;
 use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::{is_incomplete, replay_until};
-use crate::services::backups::{OfflineBackupOptions, back_up_stopped};
-use crate::storage::backup::Passphrase;
-use crate::storage::backup::damaged::DamagedBackup;
 use crate::storage::crypto::seal::DekRing;
-use crate::storage::dir::files::{if_exists, remove_directory};
+use crate::storage::dir::files::{children, remove_directory};
 use crate::storage::dir::quarantine::{self, Scope};
-use crate::storage::dir::remedy::Remedy;
+use crate::storage::dir::remedy::{PACKAGED_DIR, Remedy};
 use crate::storage::dir::safety::Marker;
-use crate::storage::dir::state_dir::{FILE_MODE, StateDir, create_dir, write_atomic};
+use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
-use crate::storage::log::{Identity, LogPosition, WatermarkFile};
-use crate::storage::recovery::salvage::{self, Contents, Report};
+use crate::storage::log::{Identity, WatermarkFile};
+use crate::storage::recovery::salvage::{self, Report};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
-use crate::storage::tables::counts::TableCounts;
-use crate::storage::{By, Table};
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
-/// The path of the node key in a backup.
-const KEY_FILE: &str = "certificates/swarm-node.key";
 
 /// Describes the data that a forced recovery would keep, or fails if there is none.
 pub fn preview(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<Preview> {
@@ -131,6 +125,7 @@ pub fn salvage(
     keys: &[UnlockKey],
     passphrases: &CaPassphrases,
 ) -> anyhow::Result<Salvage> {
+    reject_links(path)?;
     let (dir, own) = open(path)?;
     let mut copy = None;
     if !has_whole_history(&dir, keys)? {
@@ -167,209 +162,42 @@ pub fn salvage(
     result
 }
 
-/// The outcome of [`salvage_backup`].
-pub struct SalvagedBackup {
-    /// The path of the new backup.
-    pub backup: PathBuf,
-    pub report: Report,
-    pub preview: Preview,
-}
+/// Fails if `root` contains a symbolic link or a special file. A salvage reads, moves and overwrites
+/// files as root, and a link in an unpacked archive can lead to any file on this host.
+///
+/// Links to directories are allowed in the packaged state directory, where operators use them for
+/// other disks. `swarmd` follows those links anyway.
+fn reject_links(root: &Path) -> anyhow::Result<()> {
+    let is_packaged = root.canonicalize().ok() == Path::new(PACKAGED_DIR).canonicalize().ok();
+    // An interrupted salvage leaves its own links here, and the next one removes them unread.
+    let staging = root.join("quarantine").join(STAGING_DIR);
 
-/// Makes a new backup of the readable parts of the backup at `path`, with the same time and
-/// encryption. `target` is an empty directory for it. The damaged backup is only read.
-pub fn salvage_backup(
-    path: &Path,
-    passphrase: Option<&Passphrase>,
-    target: &Path,
-    keys: &[UnlockKey],
-    ca_passphrases: &CaPassphrases,
-) -> anyhow::Result<SalvagedBackup> {
-    let backup = DamagedBackup::open(path, passphrase)?;
-    let staging = tempfile::tempdir_in(target).context("cannot create a temporary directory")?;
-    let dir = StateDir::open(staging.path())?;
+    let mut directories = vec![root.to_owned()];
+    while let Some(directory) = directories.pop() {
+        let paths =
+            children(&directory).with_context(|| format!("cannot list {}", directory.display()))?;
+        for path in paths {
+            // A damaged inode leads nowhere, and must not stop the salvage.
+            let Ok(kind) = path.symlink_metadata().map(|metadata| metadata.file_type()) else {
+                continue;
+            };
 
-    let extracted = dir.path().join("backup");
-    let damaged = backup.extract(&extracted)?;
-    let source = StateDir::open_shared(&extracted)?;
-    let name_backup =
-        |text: &str| text.replace(&*extracted.to_string_lossy(), &path.to_string_lossy());
-
-    // Rebuild the state from those files. Messages name the backup, not its temporary copy.
-    let mut report = rebuild_backup(&backup, &source, &dir, keys).map_err(|error| {
-        // A damaged key file can look like a wrong unlock key, so always name the damage too.
-        let cause = name_backup(&format!("{error:#}"));
-        if damaged.is_empty() {
-            return anyhow::anyhow!(cause);
-        }
-        anyhow::anyhow!("{cause} (damaged or missing: {})", damaged.join(", "))
-    })?;
-    copy_node_files(&source, &dir, &damaged, &mut report)?;
-    drop(dir);
-
-    // RocksDB's errors only repeat what the manifest has shown about a file.
-    report
-        .faults
-        .retain(|fault| !damaged.iter().any(|name| fault.contains(name)));
-    report.faults = damaged
-        .iter()
-        .map(|name| format!("{} is damaged or missing", path.join(name).display()))
-        .chain(report.faults.iter().map(|fault| name_backup(fault)))
-        .collect();
-
-    repair_certificates(staging.path(), &damaged, keys, ca_passphrases, &mut report)?;
-
-    let dir = StateDir::open(staging.path())?;
-    verify(&dir, keys)?;
-    let preview = preview(&dir, keys)?;
-
-    // A recovery must show the age of the data, not that of the salvage.
-    let created_at = match &backup.description {
-        Some((header, _)) => jiff::Timestamp::from_second(header.created_unix_s)?,
-        None => jiff::Timestamp::now(),
-    };
-    let key = NodeKey::read(&dir, keys)?;
-    let options = OfflineBackupOptions {
-        directory: target,
-        passphrase: if backup.is_sealed() { passphrase } else { None },
-        locked: key.kek.key().is_some(),
-        created_at,
-    };
-    let mut ignore_progress = |_| ControlFlow::Continue(());
-    let result = back_up_stopped(&dir, &key.ring()?, &options, &mut ignore_progress)?;
-    Ok(SalvagedBackup {
-        backup: result.written.path,
-        report,
-        preview,
-    })
-}
-
-/// Replaces the certificates and the node key in the state directory `path`, if they are among the
-/// `damaged` files.
-fn repair_certificates(
-    path: &Path,
-    damaged: &[String],
-    keys: &[UnlockKey],
-    ca_passphrases: &CaPassphrases,
-    report: &mut Report,
-) -> anyhow::Result<()> {
-    // The database also holds the root CA, so damaged certificates can be made again.
-    let is_damaged = |file: &str| damaged.iter().any(|name| name == file);
-    if is_damaged("certificates/swarm-root-ca.crt") {
-        restore_root_certificate(path, keys)?;
-    }
-
-    // Signing may need a passphrase or an external CA. The data is worth keeping even then, since a
-    // certificate can be added later. A damaged key must be replaced now.
-    if (is_damaged(KEY_FILE) || is_damaged("certificates/swarm-node.crt"))
-        && let Err(error) = renew_certificate(path, None, keys, ca_passphrases, &Clock::system())
-    {
-        if is_damaged(KEY_FILE) {
-            return Err(error.context("cannot replace the damaged node key"));
-        }
-        report.doubts.push(format!(
-            "cannot replace the node's certificate ({error:#}); before you start swarmd, run \
-             `swarm-db renew-certs` on the restored state directory, or copy the certificate there"
-        ));
-    }
-    Ok(())
-}
-
-/// Writes the root certificates of the stored cluster object to the state directory at `path`.
-fn restore_root_certificate(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<()> {
-    let dir = StateDir::open(path)?;
-    let inspection = Inspection::open(
-        dir.view(),
-        &data_keys(&dir, keys)?,
-        &RaftStoreOptions::default(),
-    )?;
-    let clusters = inspection
-        .store()?
-        .view(|view| view.find::<Cluster>(By::All))?;
-    let cluster = clusters.first().context("the cluster object is lost")?;
-    Ok(tls::save_root(
-        &dir.certificates(),
-        &cluster.root_ca().ca_cert,
-    )?)
-}
-
-/// Builds raft data in `target` from the files of `backup`, which were extracted to `source`.
-fn rebuild_backup(
-    backup: &DamagedBackup,
-    source: &StateDir,
-    target: &StateDir,
-    keys: &[UnlockKey],
-) -> anyhow::Result<Report> {
-    let ring = data_keys(source, keys)?;
-
-    // Without a manifest, only the certificate tells whose backup this is.
-    let Some((header, manifest)) = &backup.description else {
-        let own = read_subject(source.path())
-            .context("both the manifest and the certificate are damaged; restore another backup")?;
-        let identity = Identity::new(0, &own.node_id, &own.organization, "");
-        // The epoch is unknown. A random one matches no running manager.
-        let member = (identity, Epoch::new(new_epoch_id()));
-        let mut report = salvage::salvage_backup(source, target, &ring, member, None)?;
-        report
-            .losses
-            .push("the time of the backup, so the data is older than shown".to_owned());
-        return Ok(report);
-    };
-
-    let mut identity = Identity::new(
-        manifest.raft_id,
-        &header.node_id,
-        &header.cluster_id,
-        &manifest.address,
-    );
-    identity.created_unix_s = u64::try_from(header.created_unix_s).unwrap_or_default();
-    let member = (identity, Epoch::new(manifest.epoch));
-
-    // The manifest says what the database should contain, which lets the salvage count its losses.
-    let mut counts = TableCounts::default();
-    for table in Table::ALL {
-        *counts.of_mut(table) = manifest.objects.get(table.name()).copied().unwrap_or(0);
-    }
-    let applied = LogPosition {
-        index: header.applied,
-        term: manifest.applied_term,
-    };
-    Ok(salvage::salvage_backup(
-        source,
-        target,
-        &ring,
-        member,
-        Some(Contents { applied, counts }),
-    )?)
-}
-
-/// Copies the certificates and settings of an extracted backup, except those that are `damaged`.
-/// A damaged node key is still copied, because it holds the data keys.
-fn copy_node_files(
-    source: &StateDir,
-    target: &StateDir,
-    damaged: &[String],
-    report: &mut Report,
-) -> anyhow::Result<()> {
-    for name in damaged {
-        if name != KEY_FILE {
-            if_exists(fs::remove_file(source.path().join(name)))
-                .with_context(|| format!("cannot remove the copy of {name}"))?;
-        }
-        // The other files are created again from the cluster's state.
-        if name == "node.json" {
-            report.losses.push(
-                "this host's saved addresses, and the record of its paired Engine".to_owned(),
-            );
-        }
-    }
-
-    quarantine::copy_files(&source.certificates(), &target.certificates())
-        .context("cannot copy the certificates")?;
-    for name in ["node.json", "state.json"] {
-        let content = if_exists(fs::read(source.path().join(name)))
-            .with_context(|| format!("cannot read the copy of {name}"))?;
-        if let Some(content) = content {
-            write_atomic(&target.path().join(name), &content, FILE_MODE)?;
+            if kind.is_symlink() {
+                ensure!(
+                    is_packaged && path.is_dir(),
+                    "{} is a symbolic link, which may lead to any file on this host; remove it \
+                     or, if you made it, put a copy or a bind mount of its target in its place",
+                    path.display()
+                );
+            } else if !kind.is_dir() {
+                ensure!(
+                    kind.is_file() || kind.is_socket(),
+                    "{} is a device or a pipe; remove it",
+                    path.display()
+                );
+            } else if path != staging {
+                directories.push(path);
+            }
         }
     }
     Ok(())
