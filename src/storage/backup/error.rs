@@ -43,6 +43,11 @@ pub enum BackupError {
     NewerRocksDb { path: PathBuf, found: String },
     #[error("the backup {path} is encrypted; give its passphrase with --passphrase-file FILE")]
     NeedsPassphrase { path: PathBuf },
+    #[error(
+        "a passphrase was given, but {path} is not an encrypted backup, so it may have been forged; \
+         restore an intact backup instead"
+    )]
+    NotSealed { path: PathBuf },
     #[error("the passphrase does not open the backup {path}")]
     WrongPassphrase { path: PathBuf },
     #[error("cannot {0}: the cryptographic library failed")]
@@ -51,6 +56,9 @@ pub enum BackupError {
     InvalidBackupDir { path: PathBuf, reason: &'static str },
     #[error("the backup was interrupted; its files were removed")]
     Cancelled,
+    /// The database of the running manager is corrupt. `state_dir` is quoted for a shell.
+    #[error("{cause}; stop swarmd and run `swarm-db verify {state_dir}`, which names the remedy")]
+    CorruptSource { cause: String, state_dir: String },
     #[error("the data keys of the backup cannot be used: {0}")]
     Keys(String),
     #[error(transparent)]
@@ -74,7 +82,7 @@ impl BackupError {
         move |error| StateDirError::io(operation, &path, error).into()
     }
 
-    pub(super) fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
+    pub(crate) fn corrupt(backup: &Path, file: &str, reason: impl ToString) -> BackupError {
         BackupError::Corrupt {
             path: backup.to_owned(),
             file: file.to_owned(),

@@ -15,7 +15,7 @@
 //! One damaged file must cost at most one backup, so files are always copied and never hard-linked.
 //! A backup has no empty file and none named `*.log`, because cleanup jobs delete those.
 //!
-//! A database with a corrupt table file is not backed up.
+//! A database that has a corrupt file, or lacks an applied write, is not backed up.
 //!
 //! A backup is written under a `.partial` name and renamed only after it has been read back and
 //! verified. Partial backups are never restored, and the next attempt removes them. The manager
@@ -31,6 +31,7 @@ mod files;
 mod manifest;
 pub mod mirror;
 mod name;
+pub(crate) mod paths;
 mod progress;
 mod read;
 pub mod restore;
@@ -48,7 +49,7 @@ pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
 pub(crate) use read::list_names;
 pub use read::{Backup, list};
-pub(crate) use read::{BackupStatus, ListedBackup};
+pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, prune_for_space, remove_partials};
