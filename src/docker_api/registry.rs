@@ -130,7 +130,7 @@ impl Repository {
     /// login.
     async fn open(domain: &str, name: Option<&str>, mut auth: RegistryAuth) -> Result<Repository> {
         // Fails only if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = crate::identity::tls::crypto_provider().install_default();
 
         let host = registry_host(domain);
         // Never send credentials in plaintext, even if the token URL or a redirect says `http`.

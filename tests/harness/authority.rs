@@ -89,7 +89,7 @@ impl Authority {
         identity: Option<&Identity>,
         options: &TlsOptions,
     ) -> Arc<ClientConfig> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(swarm_manager::identity::tls::crypto_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(options.versions)
             .expect("TLS versions")

@@ -50,7 +50,7 @@ impl TlsFiles {
     fn server_config(&self, contents: &Contents) -> anyhow::Result<Arc<ServerConfig>> {
         let [cacert, cert, key] = contents.clone().map_err(anyhow::Error::msg)?;
         let invalid = |path: &PathBuf| format!("cannot use {}", path.display());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::identity::tls::crypto_provider());
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(
             certificates(&cacert).with_context(|| invalid(&self.cacert))?,

@@ -109,7 +109,7 @@ fn acceptor(root: &RootCa, client_ca: &RootCa) -> TlsAcceptor {
     let issued = root.issue_for_key(&public, names, SystemTime::now());
     let issued = issued.unwrap();
     let chain = pem::blocks(&issued).map(|block| CertificateDer::from(block.der.to_vec()));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::identity::tls::crypto_provider());
     let client_roots = Arc::new(client_ca.roots().to_store());
     let verifier = WebPkiClientVerifier::builder_with_provider(client_roots, provider.clone())
         .build()

@@ -60,8 +60,17 @@ fn config_error(error: impl std::fmt::Display) -> TlsError {
     TlsError(error.to_string())
 }
 
+/// Returns the algorithms of every TLS connection, which ring implements.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but is our one library for cryptography"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+    LazyLock::new(|| Arc::new(crypto_provider()));
 
 /// Implements the handshake signature checks, which are the same for every certificate verifier.
 macro_rules! signature_verification {

@@ -381,7 +381,7 @@ async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let (chain, key) = chain_and_key(&peer);
         let mut config = rustls::ClientConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
+            crate::identity::tls::crypto_provider(),
         ))
         .with_protocol_versions(&[version])
         .unwrap()

@@ -68,7 +68,7 @@ impl Webhook {
 
     async fn post(&self, message: &str) -> anyhow::Result<()> {
         // Fails only if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = crate::identity::tls::crypto_provider().install_default();
 
         // A redirect would drop the body, and pass on the URL as the referrer.
         let mut builder = Client::builder().redirect(redirect::Policy::none());
