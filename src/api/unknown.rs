@@ -1,7 +1,7 @@
 //! Protobuf fields that a newer Docker Engine or `swarmd` wrote and this version does not know.
 //!
 //! The store keeps such fields until a `swarmd` leader updates the object, which drops them. The
-//! update of a record carries them over.
+//! update of a record carries them over, and the canonical encoding includes them.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -150,6 +150,53 @@ pub(crate) fn carry_over(
     let unknown = fields(old).filter(|(number, ..)| message.get_field(*number).is_none());
     merged.extend(unknown.flat_map(|(.., encoded)| encoded));
     merged
+}
+
+/// Returns the encoding that all equivalent encodings of a message have in common.
+///
+/// Docker writes the entries of a map in a random order, and also writes some fields that are not
+/// set. The result has the fields in the order of their numbers, sorted maps, and no zero or empty
+/// values outside lists and oneofs. It keeps unknown fields, so that it does not change when a later
+/// version learns of a new number or string. Malformed bytes at the end are kept as they are.
+pub(crate) fn canonical_encoding(message: &MessageDescriptor, bytes: &[u8]) -> Vec<u8> {
+    let mut by_number = BTreeMap::<u32, Vec<Vec<u8>>>::new();
+    let mut parsed_bytes = 0;
+    for (number, value, encoded) in fields(bytes) {
+        parsed_bytes += encoded.len();
+        let field = message.get_field(number);
+
+        // No stored message type contains itself, which bounds the recursion.
+        let mut item = Vec::new();
+        if let Some(Kind::Message(inner)) = field.as_ref().map(|field| field.kind()) {
+            encoding::bytes::encode(number, &canonical_encoding(&inner, value), &mut item);
+        } else {
+            item.extend(encoded);
+        }
+
+        // In a list or a oneof, an empty value has a meaning, such as "this service is global".
+        let presence_matters = field.is_some_and(|field| {
+            field.is_list() || field.is_map() || field.containing_oneof().is_some()
+        });
+        let mut after_key = item.iter().skip(encoding::key_len(number));
+        if presence_matters || after_key.any(|byte| *byte != 0) {
+            by_number.entry(number).or_default().push(item);
+        }
+    }
+
+    let mut canonical = Vec::with_capacity(bytes.len());
+    for (number, mut items) in by_number {
+        if message
+            .get_field(number)
+            .is_some_and(|field| field.is_map())
+        {
+            items.sort();
+        }
+        for item in items {
+            canonical.extend(item);
+        }
+    }
+    canonical.extend(&bytes[parsed_bytes..]);
+    canonical
 }
 
 /// Iterates over the number, the value and the whole encoding of each field of a message.

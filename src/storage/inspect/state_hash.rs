@@ -1,22 +1,29 @@
 //! State hashes for detecting replica divergence.
 //!
-//! All replicas hold byte-identical objects at the same index. To check this, the leader appends an
+//! All replicas hold the same objects at the same index. To check this, the leader appends an
 //! empty *marker* entry ([`Store::propose_hash_marker`]), and every member hashes its state at that
 //! index in the background. The empty first entry of a raft term is not a marker, to avoid a full
 //! scan right after an election.
 //!
 //! Objects are read from the database, bypassing the object cache. A read error counts as a
 //! mismatch.
+//!
+//! The stored bytes of equal objects can differ. During a migration, one manager may get a service
+//! from Docker's log and the next from Docker's snapshot, with the labels in another order. The
+//! hash therefore covers a canonical encoding. A change of that encoding needs a new field in
+//! `StateHashResponse`, or an upgrade would mark healthy managers as diverged.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost_reflect::MessageDescriptor;
 use ring::digest;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::api::unknown::{DESCRIPTORS, canonical_encoding};
 use crate::runtime::TaskSet;
 use crate::storage::StoreError;
 use crate::storage::backup::throttle;
@@ -25,7 +32,7 @@ use crate::storage::store::Store;
 use crate::storage::store::read::State;
 use crate::storage::tables::rows;
 
-/// SHA-256 over keys and payloads of all objects, in the order of their keys.
+/// SHA-256 over the keys and canonical encodings of all objects, in the order of their keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct StateHash(pub [u8; digest::SHA256_OUTPUT_LEN]);
 
@@ -34,6 +41,12 @@ impl fmt::Display for StateHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&data_encoding::HEXLOWER.encode(&self.0[..8]))
     }
+}
+
+/// Returns the protobuf message of the row with this key. Each table is named after its message.
+fn message_of(key: &[u8]) -> Option<MessageDescriptor> {
+    let table = rows::table_of(key)?;
+    DESCRIPTORS.get_message_by_name(&format!("docker.swarmkit.v1.{table:?}"))
 }
 
 /// Hashes all objects. Returns `None` once `stop` is cancelled. Blocks on disk I/O.
@@ -47,7 +60,11 @@ fn hash_objects(view: &View, stop: &CancellationToken) -> Result<Option<StateHas
             }
 
             // Hash the plaintext, because each member encrypts its rows with its own key.
-            let payload = rows::open(view.db(), key, sealed)?.payload;
+            let mut payload = rows::open(view.db(), key, sealed)?.payload;
+            if let Some(message) = message_of(key) {
+                payload = canonical_encoding(&message, &payload);
+            }
+
             for part in [key, &payload] {
                 hash.update(&(part.len() as u64).to_be_bytes());
                 hash.update(part);
@@ -241,6 +258,69 @@ pub(crate) mod tests {
         });
         let error = corrupt.await.unwrap_err();
         assert!(error.contains("the row of service b"), "{error}");
+    }
+
+    /// Encodes a string or a sub-message that consists of `parts`.
+    fn field(number: u32, parts: &[&[u8]]) -> Vec<u8> {
+        let mut encoded = Vec::new();
+        prost::encoding::bytes::encode(number, &parts.concat(), &mut encoded);
+        encoded
+    }
+
+    /// Returns the hash of a state with one service, whose spec has these encoded fields.
+    async fn hash_with_spec(spec: &[&[u8]]) -> StateHash {
+        let store = TestStore::without_proposer();
+        let mut tasks = TaskSet::default();
+        let hashes = StateHashes::start(&store, &mut tasks);
+        {
+            let key = crate::storage::tables::keys::row(crate::storage::Table::Service, "a");
+            let db = store.db();
+            let mut changes = db.changes();
+            rows::put(&mut changes, &key, 1, &field(3, spec)).unwrap();
+            changes.commit().unwrap();
+        }
+
+        store.apply(vec![empty_entry(1), empty_entry(2)]).unwrap();
+        let result = hashes.at(2, TIMEOUT).await.unwrap();
+        tasks.shutdown().await;
+        result.hash.unwrap()
+    }
+
+    #[tokio::test]
+    async fn hash_depends_on_the_objects_and_not_on_their_encoding() {
+        let tier = field(2, &[&field(1, &[b"tier"]), &field(2, &[b"web"])]);
+        let flag = field(2, &[&field(1, &[b"flag"])]);
+        let flag_with_empty_value = field(2, &[&field(1, &[b"flag"]), &field(2, &[])]);
+        let labels = field(1, &[&flag, &tier]);
+        let [front, back] = ["front", "back"].map(|id| field(7, &[&field(1, &[id.as_bytes()])]));
+        let original = hash_with_spec(&[&labels, &front, &back]).await;
+
+        // Docker encodes the same service again for its snapshot.
+        let shuffled_labels = field(1, &[&tier, &flag_with_empty_value]);
+        let empty_task = field(2, &[]);
+        let encoded_again = hash_with_spec(&[&front, &back, &shuffled_labels, &empty_task]).await;
+        assert_eq!(encoded_again, original);
+
+        let others: [(&str, &[&[u8]]); 5] = [
+            ("a lost label", &[&field(1, &[&tier]), &front, &back]),
+            ("the order of a list", &[&labels, &back, &front]),
+            ("the global mode", &[&labels, &front, &back, &field(4, &[])]),
+            (
+                "an unknown field",
+                &[&labels, &front, &back, &field(99, &[b"x"])],
+            ),
+            ("malformed bytes", &[&labels, &front, &back, &[0xff]]),
+        ];
+        for (difference, spec) in others {
+            assert_ne!(hash_with_spec(spec).await, original, "{difference}");
+        }
+    }
+
+    #[test]
+    fn every_table_has_a_message() {
+        for table in crate::storage::Table::ALL {
+            assert!(message_of(&[table as u8]).is_some(), "{table:?}");
+        }
     }
 
     /// Renames a service directly in the database, bypassing the store.

@@ -3,7 +3,7 @@
 //! The leader appends a *marker*, a log entry that makes every member hash its objects when it
 //! applies that entry ([`crate::storage::inspect::state_hash`]), and then asks each for its hash.
 //! The majority's hash is taken as correct. A member with another hash is marked as diverged, which
-//! keeps it from leading until it has rejoined. A read error may pass, so it marks no member, but a
+//! keeps it from serving until it has rejoined. A read error may pass, so it marks no member, but a
 //! leader that has one transfers leadership. The result is logged and reported in `Admin.Status`.
 //! The gRPC API calls a hash a *fingerprint*.
 //!
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::api::admin::consistency_client::ConsistencyClient;
 use crate::api::admin::consistency_server::{Consistency, ConsistencyServer};
@@ -310,11 +310,14 @@ impl Consistency for ConsistencyCheck {
         let local_hash = self.local_hashes.at(index, LOCAL_HASH_TIMEOUT).await;
         let local_hash = local_hash
             .ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
-        let (fingerprint, error) = match local_hash.hash {
+        let (canonical_hash, error) = match local_hash.hash {
             Ok(hash) => (hash.0.to_vec(), String::new()),
             Err(error) => (Vec::new(), error),
         };
-        Ok(Response::new(StateHashResponse { fingerprint, error }))
+        Ok(Response::new(StateHashResponse {
+            canonical_hash,
+            error,
+        }))
     }
 
     async fn mark_diverged(
@@ -344,8 +347,6 @@ async fn request_mark(security: Arc<SecurityConfig>, member: MemberView) -> Resu
     };
 
     match tokio::time::timeout(MARK_TIMEOUT, call).await {
-        // A manager of version 0.6 cannot be marked, so an early retry would not help.
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(()),
         Ok(result) => result.map(drop),
         Err(_) => Err(Status::deadline_exceeded("request timed out")),
     }
@@ -373,9 +374,11 @@ fn member_state(result: Result<StateHashResponse, String>) -> MemberState {
         Ok(response) => response,
         Err(error) => return MemberState::Unknown(error),
     };
-    match <[u8; 32]>::try_from(response.fingerprint) {
+    match <[u8; 32]>::try_from(response.canonical_hash) {
         Ok(hash) => MemberState::Hash(StateHash(hash)),
-        Err(_) if response.error.is_empty() => MemberState::Unknown("empty response".to_owned()),
+        Err(_) if response.error.is_empty() => {
+            MemberState::Unknown("its version computes another kind of hash".to_owned())
+        }
         Err(_) => MemberState::Corrupt(response.error),
     }
 }
@@ -427,6 +430,36 @@ mod tests {
         for (states, comparison) in cases {
             assert_eq!(Comparison::of(&states), comparison, "{states:?}");
         }
+    }
+
+    #[test]
+    fn hashes_are_not_compared_with_those_of_version_0_7() {
+        use prost::Message as _;
+
+        #[derive(PartialEq, prost::Message)]
+        struct OldResponse {
+            #[prost(bytes = "vec", tag = "1")]
+            fingerprint: Vec<u8>,
+            #[prost(string, tag = "2")]
+            error: String,
+        }
+
+        let old = OldResponse {
+            fingerprint: vec![1; 32],
+            error: String::new(),
+        };
+        let received = StateHashResponse::decode(&*old.encode_to_vec()).unwrap();
+        assert!(matches!(
+            member_state(Ok(received)),
+            MemberState::Unknown(_)
+        ));
+
+        let new = StateHashResponse {
+            canonical_hash: vec![1; 32],
+            error: String::new(),
+        };
+        let received = OldResponse::decode(&*new.encode_to_vec()).unwrap();
+        assert_eq!(received, OldResponse::default());
     }
 
     /// One manager's state.
