@@ -5,9 +5,9 @@
 
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -35,6 +35,10 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// attempt, which TCP repeats after a second. The first election after a start waits this long for
 /// a manager whose host is off.
 const RAFT_ACCEPT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The largest TCP segment between managers. With its headers it fits an MTU of 1,280, the least
+/// that IPv6 allows. A host whose MTU exceeds the network's would otherwise exchange heartbeats but
+/// lose every large write, and look healthy while it blocks the cluster.
+const MANAGER_SEGMENT_BYTES: libc::c_int = 1200;
 /// Default port of a manager's remote API.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
 
@@ -194,19 +198,37 @@ impl ConnectError {
     }
 }
 
+/// The settings of an outgoing TCP connection.
+#[derive(Clone, Copy)]
+struct TcpOptions {
+    /// The time in which the host must accept the connection.
+    accept_timeout: Duration,
+    /// The largest segment in both directions, or `None` for what the MTU allows.
+    segment_bytes: Option<libc::c_int>,
+}
+
 pub async fn connect(
     address: &Address,
     transport: TransportSecurity,
 ) -> Result<Channel, ConnectError> {
-    open(address, transport, DIAL_TIMEOUT, None).await
+    let options = TcpOptions {
+        accept_timeout: DIAL_TIMEOUT,
+        segment_bytes: None,
+    };
+    open(address, transport, options, None).await
 }
 
-/// Connects to a manager over TCP with this node's certificate.
+/// Connects to a manager over TCP with this node's certificate, and with small packets.
 pub(crate) async fn connect_manager(
     security: &SecurityConfig,
     address: &str,
 ) -> Result<Channel, ConnectError> {
-    connect(&Address::tcp(address), TransportSecurity::node(security)).await
+    let options = TcpOptions {
+        accept_timeout: DIAL_TIMEOUT,
+        segment_bytes: Some(MANAGER_SEGMENT_BYTES),
+    };
+    let transport = TransportSecurity::node(security);
+    open(&Address::tcp(address), transport, options, None).await
 }
 
 /// Connects like [`connect_manager`], for raft messages. Calls `on_close` whenever a connection
@@ -219,8 +241,12 @@ pub(crate) async fn connect_raft(
     let mut config = ClientConfig::clone(&security.client_config());
     config.alpn_protocols.insert(0, tls::RAFT_ALPN.to_vec());
     let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
-    let address = Address::tcp(address);
-    open(&address, transport, RAFT_ACCEPT_TIMEOUT, Some(on_close)).await
+
+    let options = TcpOptions {
+        accept_timeout: RAFT_ACCEPT_TIMEOUT,
+        segment_bytes: Some(MANAGER_SEGMENT_BYTES),
+    };
+    open(&Address::tcp(address), transport, options, Some(on_close)).await
 }
 
 /// Returns the identity that the server at `address` claims, without verifying it. Has no timeout.
@@ -289,13 +315,13 @@ impl Drop for NotifyOnClose {
 async fn open(
     address: &Address,
     transport: TransportSecurity,
-    accept_timeout: Duration,
+    options: TcpOptions,
     on_close: Option<OnClose>,
 ) -> Result<Channel, ConnectError> {
     let endpoint = endpoint(&transport);
     let target = address.clone();
     let dialer = tower::service_fn(move |_: http::Uri| {
-        let dialing = dial(target.clone(), transport.clone(), accept_timeout);
+        let dialing = dial(target.clone(), transport.clone(), options);
         let on_close = on_close.clone();
         async move {
             let mut inner = within(DIAL_TIMEOUT, dialing).await?;
@@ -323,10 +349,10 @@ async fn within<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -
 
 /// Tries each address of a host for up to `accept_timeout`. Name resolution does not count towards
 /// that timeout.
-async fn connect_tcp(address: &str, accept_timeout: Duration) -> io::Result<TcpStream> {
+async fn connect_tcp(address: &str, options: TcpOptions) -> io::Result<TcpStream> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for resolved in tokio::net::lookup_host(address).await? {
-        match within(accept_timeout, TcpStream::connect(resolved)).await {
+        match connect_socket(resolved, options).await {
             Ok(stream) => return Ok(stream),
             Err(error) => last_error = error,
         }
@@ -334,18 +360,35 @@ async fn connect_tcp(address: &str, accept_timeout: Duration) -> io::Result<TcpS
     Err(last_error)
 }
 
+async fn connect_socket(address: SocketAddr, options: TcpOptions) -> io::Result<TcpStream> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+
+    // The first packet announces the limit, so it also binds the other end.
+    if let Some(bytes) = options.segment_bytes
+        && let Err(error) = set_tcp_option(socket.as_fd(), libc::TCP_MAXSEG, bytes)
+    {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| tracing::warn!(%error, "cannot limit the size of TCP segments"));
+    }
+
+    within(options.accept_timeout, socket.connect(address)).await
+}
+
 async fn dial(
     address: Address,
     transport: TransportSecurity,
-    accept_timeout: Duration,
+    options: TcpOptions,
 ) -> io::Result<Box<dyn Io>> {
     let stream = match address {
         Address::Unix(path) => return wrap_tls(UnixStream::connect(path).await?, transport).await,
-        Address::Tcp(address) => connect_tcp(&address, accept_timeout).await?,
+        Address::Tcp(address) => connect_tcp(&address, options).await?,
         Address::TcpFrom(address, source) => {
             let socket = TcpSocket::new_v4()?;
             socket.bind((source, 0).into())?;
-            within(accept_timeout, socket.connect(address.into())).await?
+            within(options.accept_timeout, socket.connect(address.into())).await?
         }
     };
 
@@ -409,18 +452,30 @@ pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
 /// doubled delays can miss the break in between, and the client times out.
 pub(crate) fn limit_retransmission_delay(stream: &TcpStream) {
     const TCP_RTO_MAX_MS: libc::c_int = 44;
-    let delay_ms: libc::c_int = 3000;
-    // SAFETY: `stream` keeps the descriptor open, and the pointer and the length describe
-    // `delay_ms`, which outlives the call.
-    unsafe {
+    let _ = set_tcp_option(stream.as_fd(), TCP_RTO_MAX_MS, 3000);
+}
+
+/// Sets an integer option for which rustix has no function.
+fn set_tcp_option(
+    socket: BorrowedFd<'_>,
+    option: libc::c_int,
+    value: libc::c_int,
+) -> io::Result<()> {
+    // SAFETY: `socket` keeps the descriptor open, and the pointer and the length describe `value`,
+    // which outlives the call.
+    let result = unsafe {
         libc::setsockopt(
-            stream.as_raw_fd(),
+            socket.as_raw_fd(),
             libc::IPPROTO_TCP,
-            TCP_RTO_MAX_MS,
-            (&raw const delay_ms).cast(),
+            option,
+            (&raw const value).cast(),
             size_of::<libc::c_int>() as libc::socklen_t,
-        );
+        )
+    };
+    if result != 0 {
+        return Err(io::Error::last_os_error());
     }
+    Ok(())
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
