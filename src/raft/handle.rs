@@ -73,8 +73,6 @@ pub struct MemberView {
     pub faulty: bool,
     /// The voter lacks entries, and has stored none for a long time or reports that it cannot.
     pub stalled: bool,
-    /// See [`RaftHealth::lossy_link`].
-    pub lossy_link: bool,
     /// See [`RaftHealth::diverged`].
     pub diverged: bool,
     /// The highest index that the member is known to store; 0 unless this node leads.
@@ -102,7 +100,7 @@ impl MemberView {
 pub struct Status {
     pub raft_id: u64,
     pub term: u64,
-    /// The leader's raft ID, if known.
+    /// The leader's raft ID, if known. A member that is marked as diverged is never named here.
     pub leader: Option<u64>,
     /// True once this member has announced its leadership.
     pub is_leader: bool,
@@ -159,8 +157,6 @@ pub(super) struct Shared {
     last: AtomicU64,
     /// See [`Handle::set_fenced`].
     pub is_fenced: AtomicBool,
-    /// Whether a call to the leader has been slow since the last poll.
-    pub has_slow_call: AtomicBool,
     pub status: Mutex<Status>,
     pub members: watch::Sender<Arc<Members>>,
     /// Node IDs; see [`Handle::set_force_demotion`].
@@ -185,7 +181,6 @@ impl Shared {
             commit: AtomicU64::new(0),
             last: AtomicU64::new(0),
             is_fenced: AtomicBool::new(config.is_fenced),
-            has_slow_call: AtomicBool::new(false),
             status: Mutex::default(),
             members: watch::Sender::new(Arc::new(members)),
             forced_demotions: Mutex::default(),
@@ -453,7 +448,7 @@ impl Handle {
         self.shared.inbox.push_request(Request::DropApplied);
     }
 
-    /// Bars this member from leading, because its state differs from a majority's. Returns whether
+    /// Bars this member from serving, because its state differs from a majority's. Returns whether
     /// the mark became durable in time.
     pub(crate) async fn mark_diverged(&self) -> bool {
         let (reply, stored) = oneshot::channel();
@@ -543,11 +538,6 @@ impl Handle {
     /// Reports an event of the transport.
     pub(super) fn report(&self, event: Request) {
         self.shared.inbox.push_request(event);
-    }
-
-    /// Reports that a call to the leader is slow, so that this member tests its links.
-    pub(crate) fn report_slow_call(&self) {
-        self.shared.has_slow_call.store(true, Ordering::Relaxed);
     }
 
     /// Reports that a peer lists this member as removed.

@@ -86,10 +86,6 @@ pub(crate) enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
-    /// A large message has reached a peer; see `Outbox::probe_link`.
-    ProbeArrived { raft_id: u64 },
-    /// A peer has accepted a connection, but a large message did not reach it.
-    ProbeLost { raft_id: u64 },
     /// Another fragment of a peer's large message has arrived.
     FragmentArrived { raft_id: u64 },
     /// This member's state differs from a majority's. The reply is sent once that is stored.

@@ -79,8 +79,6 @@ pub trait Group: Send + Sync + 'static {
     async fn transfer_leadership(&self) -> Result<(), RaftError>;
 
     async fn mark_diverged(&self) -> bool;
-
-    fn report_slow_call(&self) {}
 }
 
 #[tonic::async_trait]
@@ -91,10 +89,6 @@ impl Group for Handle {
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
         Handle::leadership(self)
-    }
-
-    fn report_slow_call(&self) {
-        Handle::report_slow_call(self);
     }
 
     fn members(&self) -> Option<Vec<MemberView>> {

@@ -30,7 +30,7 @@ pub enum Link {
     Slow(Duration),
     /// Like packet loss: connections stay open, but data is held back until the link recovers.
     Lost,
-    /// Like a wrong MTU: a large chunk blocks its connection until the link recovers.
+    /// Like an MTU below 1,280: a large chunk blocks its connection until the link recovers.
     SmallPacketsOnly,
     /// The connections that the sender has dialled are closed, and so are new ones.
     Cut,

@@ -223,7 +223,7 @@ impl QuorumStatus {
 
 /// Returns whether the group can rely on a voter to store entries and, if needed, to lead.
 pub fn is_healthy(voter: &MemberStatus) -> bool {
-    voter.reachable && !voter.stalled && !voter.lossy_link && !voter.damaged
+    voter.reachable && !voter.stalled && !voter.damaged
 }
 
 /// Returns how many more managers may fail. The result is negative if the healthy voters are no

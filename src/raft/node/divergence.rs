@@ -2,8 +2,8 @@
 //!
 //! The log of such a member is intact, so it still votes and stores entries. But as the leader it
 //! would act on its wrong state, for example by undoing a deploy, and replicate the result. It
-//! therefore never leads. The mark belongs to the raft ID, so a rejoin or a forced recovery ends
-//! it.
+//! therefore never serves. It campaigns late, and if it wins, it only passes its log on to a voter
+//! that can serve. The mark belongs to the raft ID, so a rejoin or a forced recovery ends it.
 
 use tokio::sync::oneshot;
 

@@ -261,19 +261,29 @@ pub(super) fn observe_fragment<S: Storage>(raft: &mut Raft<S>, from: u64) {
 
 /// Tells the other voters that this former leader has stepped down, which spares them the election
 /// timeout. The message is a pre-vote for an empty log: no member grants it, but each gives up its
-/// leader in [`observe_campaign`].
+/// leader in [`observe_campaign`]. Like any pre-vote, it names the last committed entry.
 pub(super) fn announce_resignation<S: Storage>(raft: &mut Raft<S>, members: &Members) {
     let from = raft.id;
     let term = raft.term + 1;
+    let commit = raft.raft_log.committed;
+    let commit_term = raft.raft_log.term(commit).unwrap_or(raft.term);
+
     for to in members.voters().filter(|id| *id != from) {
         raft.msgs.push(Message {
             msg_type: MessageType::MsgRequestPreVote,
             from,
             to,
             term,
+            commit,
+            commit_term,
             ..Message::default()
         });
     }
+}
+
+/// Returns whether a message comes from [`announce_resignation`]. No candidate's log is empty.
+pub(super) fn is_resignation(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgRequestPreVote && message.index == 0
 }
 
 /// Draws the conclusions from a peer's pre-vote that raft-rs does not.

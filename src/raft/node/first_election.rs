@@ -5,12 +5,17 @@
 //! nothing. Until it has caught up with a leader, it therefore supports only a candidate whose log
 //! is also as up-to-date as that of every voter that it can reach. One reachable copy of a write is
 //! then enough to keep it.
+//!
+//! A leader that has resigned counts only with its committed entries. It acknowledged none of the
+//! others and cannot pass them on, so waiting for them would only keep it from being replaced.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, Storage};
 
+use super::election::is_resignation;
 use crate::raft::membership::Members;
 use crate::raft::transport::Outbox;
 
@@ -23,6 +28,8 @@ pub(super) struct FirstElection {
     election_timeout: Duration,
     /// The end of the rule. Set when it first holds back a candidate.
     deadline: Option<Instant>,
+    /// The term and index of the last committed entry of each voter that has resigned as leader.
+    resigned: BTreeMap<u64, (u64, u64)>,
 }
 
 impl FirstElection {
@@ -30,6 +37,7 @@ impl FirstElection {
         FirstElection {
             election_timeout,
             deadline: None,
+            resigned: BTreeMap::new(),
         }
     }
 
@@ -42,6 +50,16 @@ impl FirstElection {
         outbox: &dyn Outbox,
         now: Instant,
     ) -> bool {
+        // A resignation holds until that voter leads again.
+        if is_resignation(message) && members.is_voter(message.from) {
+            self.resigned
+                .insert(message.from, (message.commit_term, message.commit));
+            return true;
+        }
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            self.resigned.remove(&message.from);
+        }
+
         // Logs are ordered by last term, then by last index (Raft thesis, section 3.6.1).
         let candidate_log = match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
@@ -57,10 +75,13 @@ impl FirstElection {
         };
 
         // Allow the vote at once, unless a third voter may have a later log than the candidate.
-        let may_have_later_log = |voter| {
+        let may_have_later_log = |voter: u64| {
             // Ignore an unreachable voter, unless the first attempt to reach it is still pending.
             if outbox.is_reachable(voter) == Some(false) {
                 return outbox.is_connecting(voter);
+            }
+            if let Some(committed) = self.resigned.get(&voter) {
+                return *committed > candidate_log;
             }
             let capabilities = outbox.capabilities(voter);
             capabilities.is_some_and(|peer| (peer.last_term, peer.last_index) > candidate_log)

@@ -69,11 +69,6 @@ impl LeaderState {
         (self.phase != Phase::Follower).then_some(self.elected_term)
     }
 
-    /// Returns whether this member has won the election of `term`, even if it no longer leads.
-    pub(crate) fn was_elected_in(&self, term: u64) -> bool {
-        self.elected_term == term
-    }
-
     /// Returns the index of the first entry of this leader's term.
     pub(crate) fn term_start(&self) -> u64 {
         self.term_start

@@ -18,7 +18,6 @@ mod divergence;
 mod election;
 mod first_election;
 mod leadership;
-mod links;
 mod read_index;
 pub(super) mod recent;
 mod replication;
@@ -53,7 +52,6 @@ use divergence::DivergenceMark;
 use election::ElectionTimer;
 use first_election::FirstElection;
 use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
-use links::Links;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
 use read_index::ReadIndex;
@@ -118,7 +116,6 @@ pub(super) struct Node<L: LogStore> {
     divergence: DivergenceMark,
     replication: Replication,
     resignation: Resignation,
-    links: Links,
     /// `None` once this member has caught up with a leader.
     first_election: Option<FirstElection>,
     leader_state: LeaderState,
@@ -182,7 +179,6 @@ impl<L: LogStore> Node<L> {
             divergence: DivergenceMark::load(log.log())?,
             replication: Replication::new(config.wedge_timeout),
             resignation: Resignation::new(config.progress_timeouts, now),
-            links: Links::new(config.raft_id, now),
             first_election: Some(FirstElection::new(config.election_timeout())),
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
@@ -307,7 +303,8 @@ impl<L: LogStore> Node<L> {
             self.timer
                 .poll_if_due(&mut self.raw, &self.members, &*self.outbox, now);
         if let Some(elapsed) = since_last_poll {
-            self.poll_replication(elapsed, now);
+            self.poll_replication(elapsed);
+            self.poll_resignation(now);
         }
 
         // Queue everything that adds to the log, so that a single fsync covers it.
@@ -317,9 +314,9 @@ impl<L: LogStore> Node<L> {
         }
         self.propose(batch.proposals)?;
         self.handle_requests(batch.requests, now);
-        if self.divergence.is_set() && self.raw.raft.state != StateRole::Follower {
-            // A request has just marked this leader or candidate as diverged.
-            self.step_down();
+        if self.divergence.is_set() {
+            // A request may just have marked this leader, which must stop serving at once.
+            self.end_term(ProposeError::LostLeadership)?;
         }
         self.propose_conf_change(now);
 
@@ -366,32 +363,37 @@ impl<L: LogStore> Node<L> {
         if self.rollback.has_conflicting_log() || self.is_fenced() {
             // This also abandons a campaign from before the fence.
             self.step_down();
-        } else if !self.divergence.is_set() && !self.resignation.is_paused(now) {
-            self.raw.campaign()?;
-        } else if self.leader_state.was_elected_in(self.raw.raft.term) {
+            return Ok(());
+        }
+
+        let is_marked = self.divergence.is_set();
+        let election_timeout = self.timer.election_timeout(&self.members, &*self.outbox);
+        if self
+            .resignation
+            .defers_campaign(is_marked, election_timeout, now)
+        {
             // This is repeated, because a connection that an entry blocks loses its messages.
-            election::announce_resignation(&mut self.raw.raft, &self.members);
+            if self.resignation.has_resigned_in(self.raw.raft.term) {
+                election::announce_resignation(&mut self.raw.raft, &self.members);
+            }
+            return Ok(());
+        }
+
+        // A marked member campaigns only to pass its log on.
+        if !is_marked || self.possible_successors().next().is_some() {
+            self.raw.campaign()?;
         }
         Ok(())
     }
 
-    /// Updates the voters' progress, and makes a leader resign if its quorum stores nothing.
-    fn poll_replication(&mut self, elapsed: Duration, now: Instant) {
-        if self.shared.has_slow_call.swap(false, Ordering::Relaxed) || self.is_link_doubted() {
-            self.links.retest();
-        }
-        self.links.poll(&self.members, &mut *self.outbox, now);
-
+    /// Updates the voters' progress.
+    fn poll_replication(&mut self, elapsed: Duration) {
         let Some(leader) = self.leader() else { return };
-        let election_timeout = self.timer.election_timeout(&self.members, &*self.outbox);
 
         // Only the leader sees the match indexes, so a follower relies on its report.
         if !self.is_leader() {
             let report = self.health_of(leader);
             self.replication.set_stalled(&report.stalled_voters);
-            let has_lossy_link = self.links.is_lossy(&self.members, &*self.outbox);
-            self.resignation
-                .observe_leader(has_lossy_link, election_timeout, now);
             return;
         }
 
@@ -412,50 +414,46 @@ impl<L: LogStore> Node<L> {
                     .observe(id, progress, last_index, connection, elapsed);
             }
         }
+    }
 
-        // Heartbeats may pass a link that drops large messages, so raft alone would keep this
-        // leader. A suspect link counts too, because the writes that a follower forwards over it
-        // never enter the log. A link that carries fragments works, whatever its last probe did.
-        let is_stuck = |id, limit| {
-            self.replication.is_stuck(id, limit)
-                || (self.links.is_suspect(id) && !self.outbox.is_receiving(id))
-        };
-        if let Some(stuck_voters) = self.resignation.begin_if_due(
-            raft,
-            &self.members,
-            is_stuck,
-            &*self.outbox,
-            election_timeout,
-            now,
-        ) {
-            tracing::error!(last_index, "large messages reach no quorum; stepping down");
-            self.step_down();
-            for raft_id in stuck_voters {
-                self.links.suspect(raft_id);
+    /// Makes an elected member step down if it cannot commit, or is marked as diverged.
+    fn poll_resignation(&mut self, now: Instant) {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader {
+            if raft.leader_id != raft::INVALID_ID {
+                self.resignation.observe_other_leader(now);
             }
-        }
-    }
-
-    /// Counts a lost probe, unless it may have waited behind a large entry. An entry for any voter
-    /// can fill this member's uplink, and so delay the probes of all links.
-    fn on_probe_lost(&mut self, raft_id: u64) {
-        let is_uplink_busy = self.members.voters().any(|id| self.outbox.is_receiving(id));
-        if !is_uplink_busy {
-            self.links.record_probe_lost(raft_id);
-        }
-    }
-
-    /// Returns whether this member leads, and a follower has lost a large message to it.
-    fn is_link_doubted(&self) -> bool {
-        if !self.is_leader() {
-            return false;
+            return;
         }
 
-        let own_id = self.raw.raft.id;
-        self.members
-            .voters()
-            .filter(|id| *id != own_id && self.is_reachable(*id))
-            .any(|id| self.health_of(id).doubtful_links.contains(&own_id))
+        let election_timeout = self.timer.election_timeout(&self.members, &*self.outbox);
+        let last_index = raft.raft_log.last_index();
+        if self.divergence.is_set() {
+            let successors: Vec<u64> = self.possible_successors().collect();
+            if !self
+                .resignation
+                .is_handover_over(raft, &successors, election_timeout, now)
+            {
+                return;
+            }
+            tracing::info!(last_index, "diverged manager cannot serve; stepping down");
+        } else {
+            let is_stuck = |id, limit| self.replication.is_stuck(id, limit);
+            if !self.resignation.is_due(
+                raft,
+                &self.members,
+                is_stuck,
+                &*self.outbox,
+                election_timeout,
+                now,
+            ) {
+                return;
+            }
+            tracing::error!(last_index, "no quorum stores new entries; stepping down");
+        }
+
+        self.resignation.record(raft, now);
+        self.step_down();
     }
 
     fn connection_to(&self, raft_id: u64) -> Connection {
@@ -514,8 +512,19 @@ impl<L: LogStore> Node<L> {
         })
     }
 
+    /// Returns whether this member is elected and may act on that. If a marked member is elected,
+    /// raft-rs replicates its log, but in all other respects the group still has no leader.
     fn is_leader(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
+        self.raw.raft.state == StateRole::Leader && !self.divergence.is_set()
+    }
+
+    /// Returns whether a member is marked as diverged, as far as this one knows.
+    fn is_diverged(&self, raft_id: u64) -> bool {
+        if raft_id == self.raw.raft.id {
+            return self.divergence.is_set();
+        }
+        let peer = self.outbox.capabilities(raft_id);
+        peer.is_some_and(|peer| peer.health.as_ref().is_some_and(|health| health.diverged))
     }
 
     fn is_fenced(&self) -> bool {
@@ -531,8 +540,10 @@ impl<L: LogStore> Node<L> {
         self.members.is_sole_voter(self.raw.raft.id)
     }
 
+    /// Returns the elected member, unless it is marked as diverged. Such a member must not attract
+    /// requests, silence the alarm of a lost quorum, or prevent a forced recovery.
     fn leader(&self) -> Option<u64> {
-        Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID)
+        Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID && !self.is_diverged(*id))
     }
 
     fn is_reachable(&self, raft_id: u64) -> bool {
@@ -574,9 +585,7 @@ impl<L: LogStore> Node<L> {
         RaftHealth {
             stalled_voters,
             unreachable_voters: unreachable_voters.collect(),
-            doubtful_links: self.links.doubtful(),
             stalled: self.disk_space.restriction().error.is_some() || self.watchdog.is_wedged(),
-            lossy_link: self.links.is_lossy(&self.members, &*self.outbox),
             diverged: self.divergence.is_set(),
         }
     }
@@ -739,13 +748,11 @@ impl<L: LogStore> Node<L> {
                     self.replication.record_transfer(raft_id, status);
                     self.raw.report_snapshot(raft_id, status);
                 }
-                Request::ProbeArrived { raft_id } => self.links.record_probe_arrived(raft_id),
-                Request::ProbeLost { raft_id } => self.on_probe_lost(raft_id),
                 Request::FragmentArrived { raft_id } => {
                     election::observe_fragment(&mut self.raw.raft, raft_id);
                 }
                 Request::MarkDiverged { reply } => {
-                    tracing::error!("state differs from the majority; this manager will not lead");
+                    tracing::error!("state differs from the majority; this manager will not serve");
                     self.divergence = DivergenceMark::Unstored(reply);
                 }
                 Request::Removed => self.removed = true,
@@ -944,6 +951,11 @@ impl<L: LogStore> Node<L> {
         }
         for message in &mut messages {
             rollback::attach_commit(message, self.raw.raft.raft_log.committed);
+        }
+
+        // A snapshot would spread a diverged state.
+        if self.divergence.is_set() {
+            messages.retain(|message| message.get_msg_type() != MessageType::MsgSnapshot);
         }
 
         // SwarmKit's forced recovery panics on an entry that adds a learner. Withhold it from
@@ -1235,9 +1247,16 @@ impl<L: LogStore> Node<L> {
         self.transfer.finish(&result, drained);
     }
 
-    /// Chooses the target of a leadership transfer: the reachable voter with the longest log. A
-    /// Docker Engine ranks below the others, and a voter with a fault ranks last. A diverged voter
-    /// is never chosen, because it would refuse.
+    /// Returns the other voters that are reachable and not marked as diverged.
+    fn possible_successors(&self) -> impl Iterator<Item = u64> {
+        self.members
+            .voters()
+            .filter(move |id| *id != self.raw.raft.id && !self.is_diverged(*id))
+            .filter(move |id| self.outbox.is_reachable(*id) != Some(false))
+    }
+
+    /// Chooses the target of a leadership transfer: the possible successor with the longest log. A
+    /// Docker Engine ranks below the others, and a voter with a fault ranks last.
     fn transferee(&self) -> Result<u64, RaftError> {
         if !self.is_leader() {
             return Err(RaftError::LostLeadership);
@@ -1245,14 +1264,11 @@ impl<L: LogStore> Node<L> {
 
         let raft = &self.raw.raft;
         let matched = |id| raft.prs().get(id).map(|progress| progress.matched);
-        self.members
-            .voters()
-            .filter(|id| *id != raft.id && self.outbox.is_reachable(*id) != Some(false))
-            .filter(|id| !self.health_of(*id).diverged)
+        self.possible_successors()
             // Ties break differently in each term, so that no voter is skipped forever.
             .max_by_key(|id| {
                 (
-                    !self.is_stalled(*id) && !self.health_of(*id).lossy_link,
+                    !self.is_stalled(*id),
                     !self.is_faulty(*id),
                     !self.outbox.is_engine(*id),
                     matched(*id),
@@ -1415,7 +1431,6 @@ impl<L: LogStore> Node<L> {
         } else {
             None
         };
-        let health = self.health_of(raft_id);
 
         MemberView {
             raft_id,
@@ -1428,8 +1443,7 @@ impl<L: LogStore> Node<L> {
             stopped: self.outbox.is_stopped(raft_id),
             faulty: self.is_faulty(raft_id),
             stalled: self.is_stalled(raft_id),
-            lossy_link: health.lossy_link,
-            diverged: health.diverged,
+            diverged: self.is_diverged(raft_id),
             match_index: matched.unwrap_or(0),
             max_acked_index: match matched {
                 // No ack in this term yet. Assume the voter acknowledged every entry before this

@@ -1,7 +1,7 @@
 //! The leader's tracking of whether the other voters store what it sends them.
 //!
 //! A response proves little. A manager with a frozen disk still acknowledges messages in its
-//! transport, and a link with a wrong MTU carries heartbeats but no large entry. A voter therefore
+//! transport, and a faulty link may carry heartbeats but no large entry. A voter therefore
 //! makes progress only if it has the whole log, its match index grows, or it receives a snapshot.
 //! The time in which a large entry is arriving there does not count against it.
 

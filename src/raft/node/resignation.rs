@@ -1,9 +1,12 @@
-//! The resignation of a leader that cannot commit although its heartbeats are answered.
+//! The resignation of an *unfit* leader, and the delay of its later campaigns.
 //!
-//! Raft never replaces such a leader, for example one whose link drops large packets. It cannot
-//! transfer leadership either, because a successor would first need the entries that do not arrive.
-//! So it steps down. Its log is the longest and would win the next election, so it then pauses its
-//! campaigns. The pause has a bound, because the others may be unable to elect a leader without it.
+//! Raft never replaces a leader whose heartbeats are answered, even if none of its entries arrives.
+//! Such a leader cannot transfer leadership either, because a successor would first need those
+//! entries. So it steps down. A member that is marked as diverged is unfit too, and steps down as
+//! soon as another voter has its log.
+//!
+//! An unfit member often has the longest log and would win again, so it campaigns later than the
+//! others. It does campaign in the end, because they may be unable to elect a leader without it.
 
 use std::time::{Duration, Instant};
 
@@ -15,40 +18,49 @@ use crate::raft::transport::Outbox;
 /// The pause after a resignation, in election timeouts. Docker Engines ignore the announcement of a
 /// resignation, and need up to two timeouts to notice the silence.
 const PAUSE_TIMEOUTS: u32 = 2;
+/// The election timeouts for which a member stays unfit after its resignation. They outlast the
+/// term of a successor that has to resign too.
+const UNFIT_TIMEOUTS: u32 = 10;
 /// The most times that the wait for progress doubles.
 const DOUBLINGS_MAX: u32 = 2;
+
+/// The circumstances of a resignation.
+#[derive(Clone, Copy)]
+struct Resigned {
+    at: Instant,
+    term: u64,
+    committed: u64,
+    /// The number of resignations at this commit index, up to [`DOUBLINGS_MAX`].
+    doublings: u32,
+}
 
 /// The decision to resign, and the consequences of earlier resignations.
 pub(super) struct Resignation {
     /// The election timeouts without progress after which a leader resigns.
     progress_timeouts: f64,
-    /// The last term in which this member has led.
-    term: u64,
-    /// The time at which it began to lead in that term, or first committed after a resignation.
-    grace_began: Instant,
-    /// The commit index at the last resignation.
-    committed: u64,
-    /// The number of resignations at that commit index, up to [`DOUBLINGS_MAX`].
-    doublings: u32,
-    /// The earliest time of the next campaign.
-    paused_until: Instant,
+    /// The last term in which this member has led, and the index that measures its progress.
+    progress: (u64, u64),
+    /// The time at which `progress` last changed.
+    progress_at: Instant,
+    last: Option<Resigned>,
+    /// The last time at which another member led, or else the time of the start.
+    other_leader_at: Instant,
 }
 
 impl Resignation {
     pub(crate) fn new(progress_timeouts: f64, now: Instant) -> Resignation {
         Resignation {
             progress_timeouts,
-            term: 0,
-            grace_began: now,
-            committed: 0,
-            doublings: 0,
-            paused_until: now,
+            progress: (0, 0),
+            progress_at: now,
+            last: None,
+            other_leader_at: now,
         }
     }
 
-    /// Decides whether the leader must resign now. If so, begins the pause and returns the voters
-    /// for which `is_stuck` holds, which is given the time allowed without progress.
-    pub(crate) fn begin_if_due<S: Storage>(
+    /// Returns whether a leader must resign because it cannot commit. `is_stuck` tells whether a
+    /// voter has lacked entries and stored none for the given time.
+    pub(crate) fn is_due<S: Storage>(
         &mut self,
         raft: &Raft<S>,
         members: &Members,
@@ -56,63 +68,105 @@ impl Resignation {
         outbox: &dyn Outbox,
         election_timeout: Duration,
         now: Instant,
-    ) -> Option<Vec<u64>> {
-        // If nothing was committed since the last resignation, that did not help. Back off.
-        let has_recovered = self.doublings > 0 && raft.raft_log.committed != self.committed;
-        if has_recovered {
-            self.doublings = 0;
-        }
-        let limit = election_timeout.mul_f64(self.progress_timeouts) * 2u32.pow(self.doublings);
+    ) -> bool {
+        let committed = raft.raft_log.committed;
+        let backoff = 2u32.pow(self.doublings_at(committed));
+        let limit = election_timeout.mul_f64(self.progress_timeouts) * backoff;
 
-        // A leader that is new or commits again may still suspect links that have been mended. With
-        // the default tick, it gets enough time for its probes to arrive.
-        if has_recovered || raft.term != self.term {
-            self.term = raft.term;
-            self.grace_began = now;
-        }
-        if now < self.grace_began + limit || is_quorum(members, |id| !is_stuck(id, limit)) {
-            return None;
+        // A leader stays while it commits, and while a quorum has its log or is catching up.
+        let since_commit = self.time_without_progress(raft.term, committed, now);
+        if since_commit < limit || is_quorum(members, |id| !is_stuck(id, limit)) {
+            return false;
         }
 
         // raft-rs deposes a leader whose quorum is silent, and that leader needs no pause.
         if !is_quorum(members, |id| id == raft.id || responds(raft, id)) {
-            return None;
+            return false;
         }
 
         // A leader that cannot be replaced still serves reads, and names the voters at fault.
-        if !is_quorum(members, |id| {
+        is_quorum(members, |id| {
             id != raft.id && !is_down(raft, members, outbox, id)
-        }) {
-            return None;
-        }
-
-        // Resign, and stay out of the next elections so that another voter can win.
-        self.committed = raft.raft_log.committed;
-        self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
-        self.paused_until = now + election_timeout * PAUSE_TIMEOUTS;
-
-        let stuck = members.voters().filter(|id| is_stuck(*id, limit));
-        Some(stuck.collect())
+        })
     }
 
-    /// Records that another member leads, which ends the pause.
-    ///
-    /// If this member's link is lossy, the others also get a head start in the next election.
-    /// Otherwise two of five managers with bad links could take turns as leader forever.
-    pub(crate) fn observe_leader(
+    /// Returns whether an elected member that is marked as diverged has done what it can. Either
+    /// one of `successors` has its whole log and so can win, or they have stopped catching up.
+    pub(crate) fn is_handover_over<S: Storage>(
         &mut self,
-        has_lossy_link: bool,
+        raft: &Raft<S>,
+        successors: &[u64],
         election_timeout: Duration,
         now: Instant,
-    ) {
-        self.paused_until = now;
-        if has_lossy_link {
-            self.paused_until += election_timeout / 2;
+    ) -> bool {
+        let progresses = successors.iter().filter_map(|id| raft.prs().get(*id));
+        let Some(matched) = progresses.map(|progress| progress.matched).max() else {
+            return true;
+        };
+
+        matched == raft.raft_log.last_index()
+            || self.time_without_progress(raft.term, matched, now) >= election_timeout
+    }
+
+    /// Records that the leader of `term` has reached `index`, and returns for how long it has been
+    /// there.
+    fn time_without_progress(&mut self, term: u64, index: u64, now: Instant) -> Duration {
+        if self.progress != (term, index) {
+            self.progress = (term, index);
+            self.progress_at = now;
+        }
+        now.duration_since(self.progress_at)
+    }
+
+    /// Returns how often the wait for progress doubles. If nothing was committed since the last
+    /// resignation, that did not help, and the entries may only need more time.
+    fn doublings_at(&self, committed: u64) -> u32 {
+        match self.last {
+            Some(last) if last.committed == committed => last.doublings,
+            _ => 0,
         }
     }
 
-    pub(crate) fn is_paused(&self, now: Instant) -> bool {
-        now < self.paused_until
+    /// Records that this member resigns now.
+    pub(crate) fn record<S: Storage>(&mut self, raft: &Raft<S>, now: Instant) {
+        let committed = raft.raft_log.committed;
+        self.last = Some(Resigned {
+            at: now,
+            term: raft.term,
+            committed,
+            doublings: DOUBLINGS_MAX.min(self.doublings_at(committed) + 1),
+        });
+    }
+
+    pub(crate) fn has_resigned_in(&self, term: u64) -> bool {
+        self.last.is_some_and(|last| last.term == term)
+    }
+
+    pub(crate) fn observe_other_leader(&mut self, now: Instant) {
+        self.other_leader_at = now;
+    }
+
+    /// Returns whether this member, which has no leader, still leaves the election to fitter ones.
+    pub(crate) fn defers_campaign(
+        &self,
+        is_marked: bool,
+        election_timeout: Duration,
+        now: Instant,
+    ) -> bool {
+        let campaign_at = match self.last {
+            // The member that has just resigned comes last.
+            Some(last) if last.at > self.other_leader_at => {
+                last.at + election_timeout * PAUSE_TIMEOUTS
+            }
+            // A marked member comes after all others, because they can at least try to serve.
+            _ if is_marked => self.other_leader_at + election_timeout,
+            // Without this delay, two of five managers with bad links could take turns forever.
+            Some(last) if now < last.at + election_timeout * UNFIT_TIMEOUTS => {
+                self.other_leader_at + election_timeout / 2
+            }
+            _ => return false,
+        };
+        now < campaign_at
     }
 }
 

@@ -446,7 +446,7 @@ async fn diverged_member_stores_its_mark_and_tells_its_peers() {
     member.stop().await.unwrap();
 }
 
-/// An outbox whose peers report faults: member 2 its own link and that member 3 is stalled, and
+/// An outbox whose peers report faults: member 2 that member 3 is stalled, and
 /// member 3 its own state.
 struct FaultyPeers;
 
@@ -457,7 +457,6 @@ impl Outbox for FaultyPeers {
         let health = match raft_id {
             2 => RaftHealth {
                 stalled_voters: vec![3],
-                lossy_link: true,
                 ..RaftHealth::default()
             },
             3 => RaftHealth {
@@ -492,18 +491,10 @@ async fn status_of_a_follower_has_the_faults_that_its_peers_report() {
         state_dir: Default::default(),
     };
     let members = diagnostics.status().members;
-    let faults: Vec<_> = members
-        .iter()
-        .map(|member| (member.stalled, member.lossy_link, member.diverged))
-        .collect();
-    assert_eq!(
-        faults,
-        [
-            (false, false, false),
-            (false, true, false),
-            (true, false, true)
-        ]
-    );
+    let stalled = members.iter().filter(|member| member.stalled);
+    assert_eq!(Vec::from_iter(stalled.map(|member| member.raft_id)), [3]);
+    let diverged = members.iter().filter(|member| member.diverged);
+    assert_eq!(Vec::from_iter(diverged.map(|member| member.raft_id)), [3]);
     member.stop().await.unwrap();
 }
 

@@ -277,12 +277,6 @@ impl Outbox for Transport {
         }
     }
 
-    fn probe_link(&mut self, raft_id: u64) {
-        if let Some(peer) = self.peers.get_mut(&raft_id) {
-            peer.probe_link();
-        }
-    }
-
     fn is_reachable(&self, raft_id: u64) -> Option<bool> {
         Some(self.shared.contacts.lock().get(&raft_id) == Some(&Contact::Reachable))
     }
@@ -316,10 +310,6 @@ pub trait Outbox: Send + 'static {
 
     /// Applies a new raft membership.
     fn set_members(&mut self, _members: &Members) {}
-
-    /// Sends a peer a large message, and reports `Request::ProbeArrived` or `ProbeLost`. Reports
-    /// nothing if the peer is unreachable.
-    fn probe_link(&mut self, _raft_id: u64) {}
 
     /// Returns whether a peer is reachable, if known.
     fn is_reachable(&self, _raft_id: u64) -> Option<bool> {

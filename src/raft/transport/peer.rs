@@ -20,12 +20,12 @@ use tonic::{Code, Status};
 
 use super::send_queue::Queue;
 use super::{Contact, Shared, fragments, handshake, snapshot};
+use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
-use crate::api::admin::{CapabilitiesRequest, PeerMessage};
 use crate::api::raftpb;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
-use crate::identity::tls::connect::{ConnectError, OnClose, connect_manager, connect_raft};
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_raft};
 use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
 use crate::runtime::Backoff;
@@ -55,17 +55,11 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The size of a probe, which fills a packet even with jumbo frames. The peer sends it back.
-const PROBE_BYTES: usize = 16 * 1024;
-/// The time after connecting at which a probe counts as lost. The next probe cancels one that took
-/// over a second to connect, so an overloaded host does not pass for a lossy link.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to a peer's task, which stops when this is dropped.
 pub(crate) struct Peer {
     link: Arc<PeerLink>,
     _task: AbortOnDropHandle<()>,
-    _probe: Option<AbortOnDropHandle<()>>,
 }
 
 /// The state shared by a [`Peer`] and its task.
@@ -96,11 +90,7 @@ impl Peer {
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
         let _task = AbortOnDropHandle::new(link.shared.raft_runtime.spawn(task.run()));
-        Peer {
-            link,
-            _task,
-            _probe: None,
-        }
+        Peer { link, _task }
     }
 
     pub(crate) fn addr(&self) -> &str {
@@ -125,17 +115,6 @@ impl Peer {
         self.link.queue.push(message)
     }
 
-    /// Tests in the background whether a large message reaches the peer. Cancels the last probe.
-    pub(crate) fn probe_link(&mut self) {
-        let link = self.link.clone();
-        let task = self.link.shared.runtime.spawn(async move {
-            if let Some(outcome) = link.send_probe().await {
-                link.shared.report(outcome);
-            }
-        });
-        self._probe = Some(AbortOnDropHandle::new(task));
-    }
-
     /// Stops the task after a grace period for queued messages.
     pub(crate) fn stop_after_grace_period(self) {
         self.link.shared.runtime.clone().spawn(async move {
@@ -146,27 +125,6 @@ impl Peer {
 }
 
 impl PeerLink {
-    /// Sends a large request, and returns the outcome unless the peer is unreachable. The request
-    /// has a connection of its own, because a lost packet blocks all messages behind it.
-    async fn send_probe(&self) -> Option<Request> {
-        let raft_id = self.raft_id;
-        let channel = connect_manager(&self.shared.security, &self.addr).await;
-        let mut client = PeerClient::new(channel.ok()?);
-
-        let request = CapabilitiesRequest {
-            padding: vec![0; PROBE_BYTES],
-        };
-        match tokio::time::timeout(PROBE_TIMEOUT, client.capabilities(request)).await {
-            Ok(Ok(_)) => Some(Request::ProbeArrived { raft_id }),
-            // A Docker Engine lacks this call, so its link cannot be tested.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Some(Request::ProbeArrived { raft_id })
-            }
-            Ok(Err(_)) => None,
-            Err(_) => Some(Request::ProbeLost { raft_id }),
-        }
-    }
-
     fn send_snapshot(&self, message: raftpb::Message) {
         let shared = self.shared.clone();
         let addr = self.addr.clone();

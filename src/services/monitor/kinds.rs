@@ -53,10 +53,6 @@ pub(super) enum Kind {
     /// Warning. Managers of one version have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
-    /// Warning. A manager's large messages do not reach the others, as with a wrong MTU. It tests
-    /// that after its start, and when writes are slow or do not commit.
-    #[strum(serialize = "manager_unhealthy")]
-    LossyLink,
     /// Critical. A component of a manager is stalled.
     #[strum(serialize = "manager_unhealthy")]
     ComponentStalled,
@@ -266,9 +262,7 @@ mod tests {
             Kind::DemotionDeferred => NoCommand("it ends when the other managers have recovered"),
             Kind::TicksDiffer => NoCommand("it is an edit of the managers' settings"),
             Kind::ComponentStalled => NoCommand("the log must be read before a restart"),
-            Kind::LogRepaired | Kind::FollowerLag | Kind::LossyLink => {
-                NoCommand("the hardware must be checked")
-            }
+            Kind::LogRepaired | Kind::FollowerLag => NoCommand("the hardware must be checked"),
             Kind::StoreUnreadable => NoCommand("the result of a verification decides"),
             Kind::BackupFailed | Kind::BackupStale => {
                 Run(MONITORING, "doctor_reports_stale_backup")

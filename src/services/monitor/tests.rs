@@ -307,10 +307,6 @@ fn replication_problems_are_reported() {
         "critical follower_lag, warning manager_unreachable"
     );
     assert_eq!(
-        findings(|facts| facts.local.status.members[1].lossy_link = true),
-        "warning manager_unhealthy"
-    );
-    assert_eq!(
         findings(|facts| facts.local.status.split_brain.push(Default::default())),
         "critical split_brain"
     );

@@ -91,46 +91,14 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-slow"]
-    async fn leader_that_no_forwarded_write_reaches_is_replaced_and_named() {
+    async fn leader_whose_link_drops_large_packets_is_replaced() {
         let group = Group::start_with_slow_elections(3).await;
         let leader = group.wait_leader().await;
         let others = [(leader + 1) % 3, (leader + 2) % 3];
-        let name = name_of(&group, leader).await;
 
-        for other in others {
-            group.network().set(other, leader, Link::SmallPacketsOnly);
-        }
-        assert_large_writes_resume(&group.nodes[others[0]]).await;
-
-        let finding = format!("large packets are lost between manager {name} and");
-        wait_output(&group.nodes[others[0]], &["doctor", "--quiet"], &finding);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "slow: make test-slow"]
-    async fn leader_whose_link_drops_large_packets_is_replaced_and_named() {
-        let mut group = Group::start_with_slow_elections(3).await;
-        let leader = group.wait_leader().await;
-        let others = [(leader + 1) % 3, (leader + 2) % 3];
-        let name = name_of(&group, leader).await;
-
-        // Only outgoing packets are dropped, so the manager will not even lag as a follower.
         for other in others {
             group.network().set(leader, other, Link::SmallPacketsOnly);
         }
         assert_large_writes_resume(&group.nodes[others[0]]).await;
-
-        let finding = format!("large packets are lost between manager {name} and");
-        for node in &group.nodes {
-            wait_output(node, &["doctor", "--quiet"], &finding);
-        }
-        wait_tolerance(&group, "no further manager may fail");
-
-        // A restarted manager finds the fault again, without having led.
-        group.kill_and_restart(leader).await;
-        wait_output(&group.nodes[leader], &["doctor", "--quiet"], &finding);
-
-        group.network().heal();
-        wait_tolerance(&group, "1 may fail");
     }
 }

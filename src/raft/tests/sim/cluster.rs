@@ -29,7 +29,7 @@ use crate::raft::membership::start_mode::{
     StartMode,
 };
 use crate::raft::node::{Applied, Node};
-use crate::raft::storage::LogView;
+use crate::raft::storage::{LogStore as _, LogView};
 use crate::raft::transport::admission::{JoinPlan, plan_join};
 use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
@@ -84,6 +84,10 @@ pub(crate) enum Violation {
     ElectedBesideSuccessor(String),
     #[error("{0} forced a new cluster beside another that it reached")]
     ForcedBesideSuccessor(String),
+    #[error("{host} is marked as diverged, but {act}")]
+    MarkedMemberServed { host: String, act: &'static str },
+    #[error("{0} resigned although it was committing")]
+    ResignedWhileCommitting(String),
     #[error("a flag acted twice on {0}")]
     FlagActedTwice(String),
     #[error("the repaired cluster does not converge")]
@@ -105,10 +109,6 @@ struct SimOutbox {
     messages: Arc<Mutex<Vec<raftpb::Message>>>,
     /// The capabilities that each connected peer reported when the connection opened, by raft ID.
     peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
-    /// The raft IDs of the peers whose links are to be probed.
-    probes: Arc<Mutex<Vec<u64>>>,
-    /// Whether the peers report that they are receiving the fragments of a large entry.
-    is_sending_fragments: Arc<Mutex<bool>>,
 }
 
 impl Outbox for SimOutbox {
@@ -117,14 +117,6 @@ impl Outbox for SimOutbox {
             self.disk.lock().data.assert_backs(message);
         }
         self.messages.lock().extend(messages);
-    }
-
-    fn probe_link(&mut self, raft_id: u64) {
-        self.probes.lock().push(raft_id);
-    }
-
-    fn is_receiving(&self, _raft_id: u64) -> bool {
-        *self.is_sending_fragments.lock()
     }
 
     fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
@@ -144,6 +136,9 @@ struct Member {
     /// this itself, so that it notices if `fence` is wrong.
     seconds_beside_successor: u64,
     seconds_without_successor: u64,
+    /// The highest commit index that the member has had as leader, and the step that reached it.
+    leader_commit: u64,
+    leader_commit_step: u64,
 }
 
 /// A manager that is calling `Join`.
@@ -192,8 +187,8 @@ pub(crate) struct Host {
     pub cut_off_from: Option<usize>,
     /// Whether the host answers heartbeats, but stores no entries or snapshots.
     pub is_lagging: bool,
-    /// Whether the host's link loses large messages in both directions, as with a wrong MTU. Those
-    /// are snapshots, and appends with any entry but the empty first one of a term.
+    /// Whether the host's link loses large messages in both directions. Those are
+    /// snapshots, and appends with any entry but the empty first one of a term.
     pub loses_large_messages: bool,
     /// The tick of the next start, which then has the default election timeout in ticks.
     pub tick: Option<Duration>,
@@ -355,6 +350,11 @@ impl Cluster {
 
     pub(crate) fn epoch(&self, host: usize) -> u64 {
         self.hosts[host].disk.lock().data.epoch.id
+    }
+
+    /// Returns whether a host has stored the mark of a diverged state.
+    fn is_marked(&self, host: usize) -> bool {
+        self.hosts[host].disk.is_marked_diverged().unwrap()
     }
 
     fn leader_term(&self, host: usize) -> Option<u64> {
@@ -833,6 +833,8 @@ impl Cluster {
             directory: PeerDirectory::new(epoch, raft_id, self.hosts[host].addr.clone()),
             seconds_beside_successor: 0,
             seconds_without_successor: 0,
+            leader_commit: 0,
+            leader_commit_step: 0,
         }));
         Ok(())
     }
@@ -847,9 +849,7 @@ impl Cluster {
         if !has_leader {
             self.probe_peers(host, &hello);
         }
-        if status.is_leader {
-            self.report_health_to(host);
-        }
+        self.report_health_to(host);
         self.update_fence(host, has_leader, 1);
         if self.caught_up.contains(&hello.raft_id) {
             self.hosts[host].rejoin_via = None;
@@ -1002,46 +1002,33 @@ impl Cluster {
         }
     }
 
-    /// Tells a leader which voters each of its peers cannot reach, as their acknowledgements would.
-    fn report_health_to(&self, leader: usize) {
-        let member = self.member(leader).unwrap();
+    /// Tells a member of its peers' marks and of the voters that they cannot reach, as their
+    /// acknowledgements would.
+    fn report_health_to(&self, host: usize) {
+        let member = self.member(host).unwrap();
         let members = member.handle.configuration();
         for (raft_id, capabilities) in member.outbox.peers.lock().iter_mut() {
-            let Some(peer) = self.route_to_running(leader, *raft_id) else {
+            let Some(peer) = self.route_to_running(host, *raft_id) else {
                 continue;
             };
-            let unreachable = members
-                .voters()
-                .filter(|id| id != raft_id && self.route_to_running(peer, *id).is_none());
-            Arc::make_mut(capabilities).health = Some(RaftHealth {
-                unreachable_voters: unreachable.collect(),
-                doubtful_links: self.handle(peer).unwrap().status().health.doubtful_links,
-                ..RaftHealth::default()
-            });
-        }
-    }
 
-    /// Begins or ends a time in which a large entry fills the uplink of `host`, so that no probe
-    /// arrives in time.
-    pub(crate) fn set_uplink_busy(&mut self, host: usize, is_busy: bool) {
-        self.hosts[host].loses_large_messages = is_busy;
-        let outbox = &self.member(host).unwrap().outbox;
-        *outbox.is_sending_fragments.lock() = is_busy;
+            let mut health = RaftHealth {
+                diverged: self.is_marked(peer),
+                ..RaftHealth::default()
+            };
+            // Only a leader uses this list, which takes long to make.
+            if member.handle.shared.status.lock().leader == Some(member.handle.raft_id()) {
+                let unreachable = members
+                    .voters()
+                    .filter(|id| id != raft_id && self.route_to_running(peer, *id).is_none());
+                health.unreachable_voters = unreachable.collect();
+            }
+            Arc::make_mut(capabilities).health = Some(health);
+        }
     }
 
     fn carries_large_messages(&self, from: usize, to: usize) -> bool {
         !self.hosts[from].loses_large_messages && !self.hosts[to].loses_large_messages
-    }
-
-    fn probe_link(&self, from: usize, raft_id: u64) {
-        let Some(to) = self.route_to_running(from, raft_id) else {
-            return;
-        };
-        if self.carries_large_messages(from, to) {
-            self.request(from, Request::ProbeArrived { raft_id });
-        } else {
-            self.request(from, Request::ProbeLost { raft_id });
-        }
     }
 
     fn send(&mut self, from: usize, mut message: raftpb::Message) {
@@ -1144,6 +1131,8 @@ impl Cluster {
             return Ok(());
         }
         let now = self.now();
+        let was_marked = self.is_marked(host);
+        let last_before = self.hosts[host].disk.last_index();
         let Process::Running(member) = &mut self.hosts[host].process else {
             return Ok(());
         };
@@ -1171,10 +1160,10 @@ impl Cluster {
             }
         }
         let messages = std::mem::take(&mut *outbox.messages.lock());
-        let probes = std::mem::take(&mut *outbox.probes.lock());
-        for raft_id in probes {
-            self.probe_link(host, raft_id);
+        if was_marked {
+            self.check_marked_member(host, last_before, &messages)?;
         }
+        self.check_resignation(host, &messages)?;
         for message in messages {
             self.send(host, message);
         }
@@ -1208,6 +1197,67 @@ impl Cluster {
     }
 
     // Invariants
+
+    /// Checks that a marked member does nothing that depends on its state. It has just run one
+    /// step and `sent` these messages. Before that step, its log ended at index `last_before`.
+    fn check_marked_member(
+        &self,
+        host: usize,
+        last_before: u64,
+        sent: &[raftpb::Message],
+    ) -> Result {
+        let violation = |act| {
+            Err(Violation::MarkedMemberServed {
+                host: name(host),
+                act,
+            })
+        };
+
+        // The services, reads and writes all wait for this announcement.
+        if self.leader_term(host).is_some() {
+            return violation("announced its leadership");
+        }
+
+        // The receiver would take over the wrong state.
+        if sent.iter().any(|message| message.snapshot.is_some()) {
+            return violation("sent a snapshot");
+        }
+
+        // It may pass on the entries that it had, and add the empty entry that opens its term.
+        let mut entries = sent.iter().flat_map(|message| &message.entries);
+        if entries.any(|entry| entry.index() > last_before && entry.data.is_some()) {
+            return violation("proposed a write or a change of membership");
+        }
+        Ok(())
+    }
+
+    /// Checks that a leader resigns only after 1.5 election timeouts without a commit. The member
+    /// has just run one step and `sent` these messages.
+    fn check_resignation(&mut self, host: usize, sent: &[raftpb::Message]) -> Result {
+        let Process::Running(member) = &mut self.hosts[host].process else {
+            return Ok(());
+        };
+        let status = member.handle.shared.status.lock();
+        if status.leader == Some(status.raft_id) && status.commit > member.leader_commit {
+            member.leader_commit = status.commit;
+            member.leader_commit_step = self.step;
+        }
+
+        // A marked member must resign even if it commits.
+        if status.health.diverged {
+            return Ok(());
+        }
+
+        // A resignation is announced with a pre-vote for an empty log.
+        let has_resigned = sent.iter().any(|message| {
+            message.r#type() == raftpb::MessageType::MsgPreVote && message.index() == 0
+        });
+        let since_commit = STEP * (self.step - member.leader_commit_step) as u32;
+        if has_resigned && since_commit < member.handle.shared.election_timeout * 3 / 2 {
+            return Err(Violation::ResignedWhileCommitting(name(host)));
+        }
+        Ok(())
+    }
 
     /// Records the host's acknowledged writes and whether it has caught up. Checks that members of
     /// one epoch have the same state at each index.
@@ -1288,13 +1338,15 @@ impl Cluster {
     }
 
     fn is_healthy(&self, host: usize) -> bool {
-        !self.hosts[host].is_lagging && !self.hosts[host].loses_large_messages
+        !self.hosts[host].is_lagging
+            && !self.hosts[host].loses_large_messages
+            && !self.is_marked(host)
     }
 
     /// Returns whether the group around `host` should be able to commit. That requires that no
     /// reachable peer has a higher commit index, so that the host's configuration is current, and
     /// that the host can reach a majority of the voters. Voters that never caught up do not count,
-    /// and one that is fenced, lags or loses large messages is as good as down.
+    /// and one that is fenced or marked, lags or loses large messages is as good as down.
     fn has_majority(&self, host: usize) -> bool {
         if !self.is_healthy(host) {
             return false;

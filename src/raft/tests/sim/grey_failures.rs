@@ -56,19 +56,12 @@ fn voter_that_lacks_one_entry_is_reported_until_it_stores_it() -> Result {
 }
 
 #[test]
-fn leader_that_loses_large_messages_is_replaced_and_reports_its_link() -> Result {
+fn leader_that_loses_large_messages_is_replaced() -> Result {
     let mut cluster = start(3, None)?;
     cluster.hosts[0].loses_large_messages = true;
     assert!(!commits_within(&mut cluster, 14)?);
     assert!(status(&cluster, 0).is_leader);
     assert!(commits_within(&mut cluster, 4)?);
-
-    cluster.run(60 * SECOND)?;
-    assert!(status(&cluster, 0).health.lossy_link);
-
-    cluster.hosts[0].loses_large_messages = false;
-    cluster.run(6 * SECOND)?;
-    assert!(!status(&cluster, 0).health.lossy_link);
     Ok(())
 }
 
@@ -110,7 +103,7 @@ fn leader_stays_if_one_follower_is_dead_and_the_other_has_a_bad_link() -> Result
     assert!(!commits_within(&mut cluster, 60)?);
 
     let leader = status(&cluster, 0);
-    assert!(leader.is_leader && leader.term == term && !leader.health.lossy_link);
+    assert!(leader.is_leader && leader.term == term);
     let follower = status(&cluster, 2).raft_id;
     assert!(leader.health.stalled_voters.contains(&follower));
     Ok(())
@@ -125,65 +118,105 @@ fn leader_resigns_if_another_voter_reaches_the_silent_one() -> Result {
 }
 
 #[test]
-fn manager_that_starts_on_a_bad_link_reports_it_without_having_led() -> Result {
-    let mut cluster = start(3, None)?;
-    cluster.hosts[2].loses_large_messages = true;
-    cluster.start(1)?;
-    cluster.start(2)?;
-    cluster.run(14 * SECOND)?;
-    assert!(!status(&cluster, 2).health.lossy_link);
-
-    cluster.run(3 * SECOND)?;
-    let reports = [0, 1, 2].map(|host| status(&cluster, host).health.lossy_link);
-    assert_eq!(reports, [false, false, true]);
-
-    cluster.hosts[2].loses_large_messages = false;
-    cluster.run(6 * SECOND)?;
-    assert!(!status(&cluster, 2).health.lossy_link);
-    Ok(())
-}
-
-#[test]
-fn slow_forwarded_call_exposes_the_manager_with_the_bad_link() -> Result {
-    for bad_host in [0, 1] {
-        let mut cluster = start(3, None)?;
-        cluster.run(20 * SECOND)?;
-        cluster.hosts[bad_host].loses_large_messages = true;
-
-        // The write never reaches the leader, so every voter has the whole log.
-        cluster.handle(1).unwrap().report_slow_call();
-        cluster.run(18 * SECOND)?;
-        for host in 0..3 {
-            assert_eq!(status(&cluster, host).health.lossy_link, host == bad_host);
-        }
-        assert_eq!(status(&cluster, 0).is_leader, bad_host != 0);
-        assert!(commits_within(&mut cluster, 2)?);
-    }
-    Ok(())
-}
-
-#[test]
-fn probes_that_wait_behind_a_large_entry_do_not_depose_the_leader() -> Result {
-    let mut cluster = start(3, None)?;
-    cluster.run(20 * SECOND)?;
+fn leader_stays_while_it_commits_with_a_voter_that_has_stopped_storing() -> Result {
+    let mut cluster = start(5, None)?;
     let term = status(&cluster, 0).term;
 
-    cluster.set_uplink_busy(0, true);
-    cluster.handle(1).unwrap().report_slow_call();
-    cluster.run(40 * SECOND)?;
-    assert!(!status(&cluster, 0).health.lossy_link);
-
-    cluster.set_uplink_busy(0, false);
+    // Only host 1 stores the first write, and no follower stores the second.
+    for host in 2..5 {
+        cluster.hosts[host].is_lagging = true;
+    }
+    let first = cluster.write(0).unwrap();
+    cluster.run(SECOND)?;
+    cluster.hosts[1].is_lagging = true;
+    cluster.write(0).unwrap();
     cluster.run(10 * SECOND)?;
+
+    // Host 2 completes the quorum for the first write, while three voters stay stuck.
+    cluster.hosts[2].is_lagging = false;
+    cluster.run(10 * SECOND)?;
+    assert!(cluster.is_acked(first));
     assert_eq!(status(&cluster, 0).term, term);
+    Ok(())
+}
+
+#[test]
+fn rebooted_leader_helps_to_replace_a_successor_that_cannot_commit() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.crash(0, Crash::ProcessExit);
+    cluster.run(SECOND)?;
+    let successor = cluster.leader_for(0, None).unwrap();
+    cluster.hosts[successor].loses_large_messages = true;
+    assert!(!commits_within(&mut cluster, 1)?);
+
+    // Host 0 never catches up, so its first election is the one after the resignation.
+    cluster.start(0)?;
+    assert!(commits_within(&mut cluster, 18)?);
+    Ok(())
+}
+
+/// Returns three managers, of which host 0 has stopped, host 1 has just started and lacks
+/// `missed_writes`, and host 2 has those writes but is marked as diverged.
+fn start_with_writes_on_a_marked_member(missed_writes: usize) -> Result<Cluster> {
+    let mut cluster = start(3, None)?;
+    cluster.mark_diverged(2);
+    cluster.crash(1, Crash::ProcessExit);
+    for _ in 0..missed_writes {
+        assert!(commits_within(&mut cluster, 1)?);
+    }
+
+    cluster.crash(0, Crash::ProcessExit);
+    cluster.start(1)?;
+    Ok(cluster)
+}
+
+#[test]
+fn marked_member_passes_its_log_to_a_voter_that_can_serve() -> Result {
+    let mut cluster = start_with_writes_on_a_marked_member(3)?;
+    assert!(commits_within(&mut cluster, 14)?);
+    assert!(status(&cluster, 1).is_leader);
+    assert_eq!(cluster.hosts[1].disk.lock().data.state.writes.len(), 4);
+    Ok(())
+}
+
+#[test]
+fn marked_member_with_a_compacted_log_never_counts_as_leader() -> Result {
+    let mut cluster = start_with_writes_on_a_marked_member(30)?;
+    let term = status(&cluster, 2).term;
+
+    // Doctor and the forced recovery rely on this status, also while the marked member is elected.
+    for _ in 0..45 {
+        cluster.run(SECOND)?;
+        assert_eq!([1, 2].map(|host| status(&cluster, host).leader), [None; 2]);
+    }
+    assert_eq!(
+        status(&cluster, 2).term,
+        term + 2,
+        "elected after 10 and 40 s"
+    );
+
+    cluster.start(0)?;
+    assert!(commits_within(&mut cluster, 5)?);
+    Ok(())
+}
+
+#[test]
+fn marked_member_leaves_the_election_to_the_others() -> Result {
+    let mut cluster = start(3, None)?;
+    let term = status(&cluster, 0).term;
+
+    // Host 1 has the lower raft ID, and so would campaign first.
+    cluster.mark_diverged(1);
+    cluster.crash(0, Crash::ProcessExit);
+    assert!(commits_within(&mut cluster, 2)?);
+    assert_eq!(status(&cluster, 2).term, term + 1);
     Ok(())
 }
 
 #[test]
 fn only_possible_leader_returns_and_resigns_less_often() -> Result {
     let mut cluster = start(3, None)?;
-    cluster.mark_diverged(1);
-    cluster.mark_diverged(2);
+    cluster.hosts[1].cut_off_from = Some(2);
     cluster.hosts[0].loses_large_messages = true;
     cluster.write(0).unwrap();
 
@@ -205,20 +238,6 @@ fn only_possible_leader_returns_and_resigns_less_often() -> Result {
 
     cluster.hosts[0].loses_large_messages = false;
     assert!(commits_within(&mut cluster, 3)?);
-    Ok(())
-}
-
-#[test]
-fn former_leader_is_not_blamed_for_the_link_of_a_follower() -> Result {
-    let mut cluster = start(3, None)?;
-    cluster.hosts[1].loses_large_messages = true;
-    cluster.hosts[2].loses_large_messages = true;
-    assert!(!commits_within(&mut cluster, 18)?);
-    assert!(!status(&cluster, 0).is_leader);
-
-    cluster.hosts[1].loses_large_messages = false;
-    cluster.run(6 * SECOND)?;
-    assert!(!status(&cluster, 0).health.lossy_link);
     Ok(())
 }
 

@@ -107,7 +107,7 @@ fn power_cut_on_all_managers_loses_no_acknowledged_write() -> Result {
 
 /// A sole voter would win at once, and each campaign would raise its term.
 #[test]
-fn diverged_manager_does_not_campaign() -> Result {
+fn diverged_manager_without_a_successor_does_not_campaign() -> Result {
     let mut cluster = Cluster::new(0, None);
     cluster.start(0)?;
     cluster.run(2 * SECOND)?;

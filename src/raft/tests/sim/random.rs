@@ -26,6 +26,7 @@ enum Action {
     DegradeNetwork,
     LoseLargeMessages,
     StoreNothing,
+    MarkDiverged,
     ChangeAddress,
     Demote,
     Wipe,
@@ -71,8 +72,11 @@ const FAULT_ACTIONS: [(Action, u32); 19] = [
     (Action::InterruptJoin, 2),
 ];
 /// Faults of hosts that still answer heartbeats. They last through the checks of liveness.
-const GREY_FAILURES: [(Action, u32); 2] =
-    [(Action::LoseLargeMessages, 4), (Action::StoreNothing, 2)];
+const GREY_FAILURES: [(Action, u32); 3] = [
+    (Action::LoseLargeMessages, 4),
+    (Action::StoreNothing, 2),
+    (Action::MarkDiverged, 1),
+];
 
 fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
     cluster.log(host, format!("{action:?}"));
@@ -97,6 +101,8 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         }
         Action::LoseLargeMessages => cluster.hosts[host].loses_large_messages = true,
         Action::StoreNothing => cluster.hosts[host].is_lagging = true,
+        Action::MarkDiverged if cluster.handle(host).is_some() => cluster.mark_diverged(host),
+        Action::MarkDiverged => {}
         Action::DegradeNetwork => {
             cluster.loss_probability = cluster.rng.random_range(0.0..0.4);
             cluster.delay_steps_max = cluster.rng.random_range(0..SECOND / 2);
@@ -167,7 +173,12 @@ fn simulate(cluster: &mut Cluster, has_grey_failures: bool) -> Result {
             .unwrap();
         may_need_force |= matches!(
             action,
-            Action::Wipe | Action::Force | Action::Recover | Action::Rejoin | Action::ForceAll
+            Action::Wipe
+                | Action::Force
+                | Action::Recover
+                | Action::Rejoin
+                | Action::ForceAll
+                | Action::MarkDiverged
         );
         let host = cluster.rng.random_range(0..host_count);
         perform(cluster, action, host)?;
@@ -189,7 +200,7 @@ fn simulate(cluster: &mut Cluster, has_grey_failures: bool) -> Result {
 
 /// Repairs the cluster as an operator would, until all hosts are voters of one group. Starting the
 /// hosts with each other's addresses must be enough, unless `may_need_force` says that an earlier
-/// action discarded raft data or started a new epoch.
+/// action discarded raft data, marked it as diverged or started a new epoch.
 fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Result {
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;

@@ -122,15 +122,10 @@ pub enum ManagerRemedy {
     #[strum(to_string = "see the leader's log and wait")]
     AwaitCatchUp,
     #[strum(
-        to_string = "check its disk, and its network for a wrong MTU; stop no other manager until \
+        to_string = "check its disk and its network; stop no other manager until \
                      `swarmctl cluster status` says that one may fail"
     )]
     CheckFollower,
-    #[strum(
-        to_string = "look for a wrong MTU with `ip link`, first there and then on the other \
-                     managers; this warning ends once large packets arrive"
-    )]
-    CheckMtu,
     #[strum(to_string = "start all managers with the same `--raft-tick`")]
     AlignTicks,
     #[strum(

@@ -287,14 +287,6 @@ pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) 
         checks.add(Kind::FollowerLag, severity, name, message, fix);
     }
 
-    if member.reachable && member.lossy_link {
-        let message = format!(
-            "large packets are lost between manager {name} and the others, so it cannot lead"
-        );
-        let fix = [ManagerRemedy::CheckMtu];
-        checks.add(Kind::LossyLink, Warning, name, message, fix);
-    }
-
     // A member's tick is 0 until it has been contacted. Versions differ in their default tick, so
     // only managers of one version are compared.
     let tick = member.raft_tick_ms;

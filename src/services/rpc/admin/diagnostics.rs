@@ -125,7 +125,6 @@ impl Diagnostics {
             reachable: member.reachable,
             stopped: member.stopped,
             stalled: member.stalled,
-            lossy_link: member.lossy_link,
             diverged: member.diverged,
             match_index: member.match_index,
             learner: member.learner,

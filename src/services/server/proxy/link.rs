@@ -23,8 +23,6 @@ use crate::identity::tls::connect::{connect_manager, root_cause};
 
 /// Time that a deposed leader is given to finish in-flight calls.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
-/// The wait for a response after which the link to the leader is tested for a wrong MTU.
-const SLOW_CALL: Duration = Duration::from_secs(2);
 
 /// Whether a call may be executed twice.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,14 +94,7 @@ impl LeaderLink {
         // Race the call against the loss of the leader. An unreachable leader always marks the
         // connection as stale, but ends only a call that may be repeated.
         let mut channel = connection.channel.clone();
-        let response = async {
-            let mut call = std::pin::pin!(async { channel.ready().await?.call(request).await });
-            if let Ok(result) = tokio::time::timeout(SLOW_CALL, &mut call).await {
-                return result;
-            }
-            self.leader.report_slow_call();
-            call.await
-        };
+        let response = async { channel.ready().await?.call(request).await };
         let given_up = async {
             self.leader.unreachable(peer.raft_id).await;
             connection.stale.cancel();

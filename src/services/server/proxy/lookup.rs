@@ -128,11 +128,6 @@ impl LeaderLookup {
         }
     }
 
-    /// Tells the raft member that a call to the leader is slow.
-    pub(super) fn report_slow_call(&self) {
-        self.shared.group.report_slow_call();
-    }
-
     /// Waits until raft messages do not reach the member `raft_id`.
     pub(super) async fn unreachable(&self, raft_id: u64) {
         loop {
