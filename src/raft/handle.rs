@@ -133,6 +133,8 @@ pub struct Status {
     pub recent_elections: u32,
     /// The slowest write and fsync of the log in that time.
     pub slowest_recent_write: Duration,
+    /// Whether each of the last writes of the log took seconds.
+    pub is_disk_slow: bool,
 }
 
 /// A member's exit status.

@@ -83,8 +83,8 @@ pub(crate) trait LogStore: Send + 'static {
     fn mark_diverged(&mut self) -> Result<(), DiskError>;
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
-    /// Durably records the end of the log (the watermark), so that the next start can detect a lost
-    /// tail.
+    /// Records the end of the log (the watermark), so that the next start can detect a lost tail.
+    /// Does not wait for the disk.
     fn update_watermark(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
@@ -171,7 +171,7 @@ impl LogStore for RaftLog {
     }
 
     fn update_watermark(&mut self) -> Result<(), DiskError> {
-        Ok(RaftLog::update_watermark(self)?)
+        Ok(self.update_watermark_in_background()?)
     }
 
     fn close(&mut self) -> Result<(), DiskError> {

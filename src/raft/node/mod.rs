@@ -1410,6 +1410,7 @@ impl<L: LogStore> Node<L> {
             is_rolled_back: self.rollback.error().is_some(),
             recent_elections: self.recent.elections(),
             slowest_recent_write: self.recent.slowest_write(),
+            is_disk_slow: self.recent.is_disk_slow(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };
         *self.shared.status.lock() = status;

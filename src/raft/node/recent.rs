@@ -6,6 +6,10 @@ use std::time::{Duration, Instant};
 /// The number of minutes that are remembered, including the current one.
 pub(crate) const RECENT_MINUTES: usize = 15;
 const MINUTE: Duration = Duration::from_secs(60);
+/// A disk is slow if [`SLOW_WRITES`] writes in a row take this long.
+const SLOW_WRITE: Duration = Duration::from_secs(2);
+/// More than one, because a single stall is harmless and must raise no alarm.
+const SLOW_WRITES: u32 = 3;
 
 #[derive(Clone, Copy, Default)]
 struct Minute {
@@ -17,6 +21,7 @@ pub(super) struct Recent {
     /// The newest first.
     minutes: [Minute; RECENT_MINUTES],
     next_minute: Instant,
+    slow_writes_in_a_row: u32,
 }
 
 impl Recent {
@@ -24,6 +29,7 @@ impl Recent {
         Recent {
             minutes: Default::default(),
             next_minute: now + MINUTE,
+            slow_writes_in_a_row: 0,
         }
     }
 
@@ -42,6 +48,17 @@ impl Recent {
 
     pub(crate) fn record_write(&mut self, took: Duration) {
         self.minutes[0].slowest_write = self.minutes[0].slowest_write.max(took);
+        if took >= SLOW_WRITE {
+            self.slow_writes_in_a_row = self.slow_writes_in_a_row.saturating_add(1);
+        } else {
+            self.slow_writes_in_a_row = 0;
+        }
+    }
+
+    /// Returns whether the last writes were all slow. A fast write ends that, and so does a long
+    /// time without any write.
+    pub(crate) fn is_disk_slow(&self) -> bool {
+        self.slow_writes_in_a_row >= SLOW_WRITES && self.slowest_write() >= SLOW_WRITE
     }
 
     pub(crate) fn elections(&self) -> u32 {
@@ -57,6 +74,20 @@ impl Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disk_is_slow_only_while_every_write_is() {
+        let mut recent = Recent::new(Instant::now());
+        for seconds in [8, 0, 8, 8] {
+            recent.record_write(Duration::from_secs(seconds));
+            assert!(!recent.is_disk_slow());
+        }
+
+        recent.record_write(Duration::from_secs(8));
+        assert!(recent.is_disk_slow());
+        recent.record_write(Duration::from_millis(5));
+        assert!(!recent.is_disk_slow());
+    }
 
     #[test]
     fn old_minutes_are_forgotten() {

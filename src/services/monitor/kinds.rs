@@ -53,6 +53,9 @@ pub(super) enum Kind {
     /// Warning. Managers of one version have different values of `raft-tick`.
     #[strum(serialize = "manager_unhealthy")]
     TicksDiffer,
+    /// Warning. Each of a manager's last three writes of the raft log took 2 seconds or more.
+    #[strum(serialize = "manager_unhealthy")]
+    SlowDisk,
     /// Critical. A component of a manager is stalled.
     #[strum(serialize = "manager_unhealthy")]
     ComponentStalled,
@@ -262,7 +265,9 @@ mod tests {
             Kind::DemotionDeferred => NoCommand("it ends when the other managers have recovered"),
             Kind::TicksDiffer => NoCommand("it is an edit of the managers' settings"),
             Kind::ComponentStalled => NoCommand("the log must be read before a restart"),
-            Kind::LogRepaired | Kind::FollowerLag => NoCommand("the hardware must be checked"),
+            Kind::LogRepaired | Kind::FollowerLag | Kind::SlowDisk => {
+                NoCommand("the hardware must be checked")
+            }
             Kind::StoreUnreadable => NoCommand("the result of a verification decides"),
             Kind::BackupFailed | Kind::BackupStale => {
                 Run(MONITORING, "doctor_reports_stale_backup")

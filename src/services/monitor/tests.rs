@@ -122,6 +122,19 @@ fn broken_link_is_neither_a_lost_quorum_nor_a_stopped_manager() {
 }
 
 #[test]
+fn slow_disk_of_another_manager_is_named() {
+    let mut peer = healthy_peer();
+    peer.status.slow_disk = true;
+    peer.status.slowest_recent_fsync_ms = 8000;
+    let mut facts = healthy();
+    facts.peers.push(peer);
+    assert_eq!(
+        checks::evaluate(&facts)[0].message,
+        "the disk of manager host2 is slow: each fsync takes seconds, and the slowest took 8000 ms"
+    );
+}
+
+#[test]
 fn frequent_elections_are_reported_with_the_slowest_fsyncs() {
     assert_eq!(
         findings(|facts| facts.local.status.recent_elections = 4),

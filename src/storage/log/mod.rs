@@ -737,12 +737,25 @@ impl RaftLog {
         Ok(batch)
     }
 
-    /// Advances the watermark to the end of the log. Call it about once a second and at shutdown.
+    /// Durably advances the watermark to the end of the log.
     pub fn update_watermark(&mut self) -> Result<(), LogError> {
-        self.set_watermark(Watermark {
+        self.set_watermark(self.watermark_at_end())
+    }
+
+    /// Advances the watermark without waiting for the disk. Call it about once a second.
+    pub(crate) fn update_watermark_in_background(&mut self) -> Result<(), LogError> {
+        let watermark = self.watermark_at_end();
+        match &mut self.watermark {
+            Some(file) => Ok(file.advance(watermark)?),
+            None => Ok(()),
+        }
+    }
+
+    fn watermark_at_end(&self) -> Watermark {
+        Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
-        })
+        }
     }
 
     /// Persists the deferred commit index and the watermark at shutdown.
@@ -849,8 +862,8 @@ impl RaftLog {
 
     fn set_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
         match &mut self.watermark {
-            Some(file) if file.watermark() != watermark => Ok(file.write(watermark)?),
-            _ => Ok(()),
+            Some(file) => Ok(file.write(watermark)?),
+            None => Ok(()),
         }
     }
 

@@ -11,6 +11,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::thread::{self, JoinHandle};
 
 use super::metadata::LogPosition;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
@@ -34,7 +35,10 @@ pub(crate) struct WatermarkFile {
     file: File,
     /// The sequence number of the last write, which went to slot `sequence % 2`.
     sequence: u64,
+    /// The highest watermark that the file may hold.
     watermark: Watermark,
+    /// The thread that writes the slot after `sequence`.
+    background_write: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl WatermarkFile {
@@ -71,6 +75,7 @@ impl WatermarkFile {
             file,
             sequence,
             watermark,
+            background_write: None,
         })
     }
 
@@ -83,18 +88,71 @@ impl WatermarkFile {
         self.watermark
     }
 
-    /// Durably writes a new watermark.
+    /// Durably writes a watermark, unless the file has it already.
     pub(crate) fn write(&mut self, watermark: Watermark) -> Result<(), StateDirError> {
-        let sequence = self.sequence + 1;
-        let offset = (sequence % 2) * SLOT_BYTES as u64;
-        self.file
-            .write_all_at(&encode(sequence, watermark), offset)
-            .and_then(|()| self.file.sync_data())
+        // This write takes the place of one that has failed in the background.
+        if self.finish_background_write().is_ok() && watermark == self.watermark {
+            return Ok(());
+        }
+
+        write_slot(&self.file, self.sequence + 1, watermark)
             .map_err(|error| StateDirError::io("write", &self.path, error))?;
-        self.sequence = sequence;
+        self.sequence += 1;
         self.watermark = watermark;
         Ok(())
     }
+
+    /// Begins to write a higher watermark on another thread, unless the previous write is still
+    /// running. Returns the error of that previous write.
+    ///
+    /// The raft thread must not wait for this sync as well as for the log's. If each took 8 s, it
+    /// would be silent for longer than an election timeout.
+    pub(crate) fn advance(&mut self, watermark: Watermark) -> Result<(), StateDirError> {
+        let thread = self.background_write.as_ref();
+        if thread.is_some_and(|thread| !thread.is_finished()) {
+            return Ok(());
+        }
+
+        let mut result = self.finish_background_write();
+        if result.is_err() || watermark != self.watermark {
+            result = result.and(self.begin_background_write(watermark));
+        }
+        result.map_err(|error| StateDirError::io("write", &self.path, error))
+    }
+
+    fn begin_background_write(&mut self, watermark: Watermark) -> io::Result<()> {
+        let file = self.file.try_clone()?;
+        let sequence = self.sequence + 1;
+        let thread = thread::Builder::new().name("raft-watermark".into());
+        self.background_write = Some(thread.spawn(move || write_slot(&file, sequence, watermark))?);
+        self.watermark = watermark;
+        Ok(())
+    }
+
+    /// Waits for the background write, if any. After a failure, the next write uses the same slot,
+    /// so that the other one stays intact.
+    fn finish_background_write(&mut self) -> io::Result<()> {
+        if let Some(thread) = self.background_write.take() {
+            thread
+                .join()
+                .map_err(|_| io::Error::other("the thread panicked"))??;
+            self.sequence += 1;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for WatermarkFile {
+    fn drop(&mut self) {
+        // A late write could undo one by the next owner of the file.
+        let _ = self.finish_background_write();
+    }
+}
+
+fn write_slot(file: &File, sequence: u64, watermark: Watermark) -> io::Result<()> {
+    let offset = (sequence % 2) * SLOT_BYTES as u64;
+    file.write_all_at(&encode(sequence, watermark), offset)?;
+    file.sync_data()
 }
 
 /// Returns the sequence number and value of each slot that is complete and matches its checksum.
@@ -161,6 +219,32 @@ mod tests {
             std::fs::write(&path, &torn).unwrap();
             assert_eq!(WatermarkFile::read(&path).unwrap(), watermark(4));
         }
+    }
+
+    #[test]
+    fn background_write_neither_blocks_nor_overtakes_a_later_write() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("MARK");
+        let mut file = WatermarkFile::create(&path, watermark(0)).unwrap();
+
+        // While one write hangs, the next is skipped.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        file.background_write = Some(thread::spawn(move || {
+            released.recv().map_err(io::Error::other)
+        }));
+        file.advance(watermark(5)).unwrap();
+        assert_eq!(file.watermark(), watermark(0));
+        release.send(()).unwrap();
+        file.write(watermark(1)).unwrap();
+
+        // The log is truncated right after an advance.
+        file.advance(watermark(9)).unwrap();
+        file.write(watermark(3)).unwrap();
+        assert_eq!(WatermarkFile::read(&path).unwrap(), watermark(3));
+
+        file.advance(watermark(4)).unwrap();
+        drop(file);
+        assert_eq!(WatermarkFile::read(&path).unwrap(), watermark(4));
     }
 
     #[test]

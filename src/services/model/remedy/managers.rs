@@ -126,6 +126,11 @@ pub enum ManagerRemedy {
                      `swarmctl cluster status` says that one may fail"
     )]
     CheckFollower,
+    #[strum(
+        to_string = "relieve or replace that disk; `docker stats` there shows which containers \
+                     write much"
+    )]
+    RelieveDisk,
     #[strum(to_string = "start all managers with the same `--raft-tick`")]
     AlignTicks,
     #[strum(

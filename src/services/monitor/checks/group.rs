@@ -134,6 +134,21 @@ pub(super) fn check_links(checks: &mut Checks<'_>, status: &StatusResponse) {
     }
 }
 
+pub(super) fn check_disk_speed(checks: &mut Checks<'_>, status: &StatusResponse) {
+    if !status.slow_disk {
+        return;
+    }
+
+    let facts = checks.facts;
+    let name = facts.node_name(&status.node_id);
+    let message = format!(
+        "the disk of manager {name} is slow: each fsync takes seconds, and the slowest took {} ms",
+        status.slowest_recent_fsync_ms
+    );
+    let fix = [ManagerRemedy::RelieveDisk];
+    checks.add(Kind::SlowDisk, Warning, name, message, fix);
+}
+
 pub(super) fn check_elections(checks: &mut Checks<'_>) {
     let facts = checks.facts;
     let counts = facts

@@ -190,6 +190,7 @@ impl Checks<'_> {
         for manager in facts.managers() {
             hosts::check_manager(&mut checks, &manager.status);
             group::check_links(&mut checks, &manager.status);
+            group::check_disk_speed(&mut checks, &manager.status);
         }
         checks
     }

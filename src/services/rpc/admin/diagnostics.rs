@@ -56,6 +56,7 @@ impl Diagnostics {
             last_index: raft.last,
             commit_index: raft.commit,
             log_repair: raft.log_repair.clone().unwrap_or_default(),
+            slow_disk: raft.is_disk_slow,
             recent_elections: raft.recent_elections,
             slowest_recent_fsync_ms: raft.slowest_recent_write.as_micros().div_ceil(1000) as u64,
             epoch: self.peers.epoch().id,
