@@ -137,6 +137,16 @@ impl Host {
             .run(&format!("tc qdisc replace dev {} root {queue}", self.name));
     }
 
+    /// Gives the host an MTU of `host_mtu`, while its link silently drops the packets that exceed
+    /// `link_mtu`.
+    pub fn set_mtu(&self, host_mtu: u32, link_mtu: u32) {
+        // A virtual link would pass a batch of segments without checking their size.
+        self.namespace
+            .run(&format!("ip link set eth0 mtu {host_mtu} gso_max_segs 1"));
+        self.switch
+            .run(&format!("ip link set {} mtu {link_mtu}", self.name));
+    }
+
     /// Suspends the host for `time`, as a hypervisor would: not even its kernel answers.
     pub fn pause(&self, time: Duration) {
         let processes = super::cleanup::stop_network_namespace(self.namespace.0.id());

@@ -1,14 +1,20 @@
-//! Managers that respond but do no work: a frozen disk, and a link that drops large packets.
+//! Managers that respond but do little or no work: frozen and slow disks, a host that thrashes,
+//! and links that drop large packets.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use swarm_manager::api::types::CreateConfigRequest;
+use swarm_manager::api::types::{CreateConfigRequest, GetConfigRequest};
 
 use crate::harness::group::Group;
-use crate::harness::members::{config_spec, create_config};
+use crate::harness::lan::Lan;
+use crate::harness::members::{
+    config_spec, create_config, id_of, start_joiner, status, wait_compacted, wait_converged,
+};
 use crate::harness::network::Link;
+use crate::harness::process::Process;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, assert_within, wait_for};
+use crate::harness::{TIMEOUT, assert_within, isolation_available, program_available, wait_for};
 
 /// Waits until the output of a `swarmctl` command contains `text`.
 fn wait_output(node: &Swarmd, args: &[&str], text: &str) {
@@ -57,8 +63,187 @@ async fn assert_large_writes_resume(node: &Swarmd) {
     assert_within(broken_at.elapsed(), Duration::from_secs(30));
 }
 
+/// Writes through `node` for `duration`, and asserts that writes never pause for 30 s.
+async fn assert_writes_go_on(node: &Swarmd, duration: Duration) {
+    const PAUSE_MAX: Duration = Duration::from_secs(30);
+    let mut control = node.control().await;
+    let started = Instant::now();
+    while started.elapsed() < duration {
+        let write = async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+                let name = format!("at{}", started.elapsed().as_millis());
+                let spec = Some(config_spec(&name, vec![1]));
+                match control.create_config(CreateConfigRequest { spec }).await {
+                    Ok(_) => return println!("written after {:?}", started.elapsed()),
+                    Err(status) => println!("write failed: {}", status.message()),
+                }
+            }
+        };
+        let written = tokio::time::timeout(PAUSE_MAX, write).await;
+        written.expect("writes resume within 30 s");
+    }
+}
+
+/// Starts the managers `a`, `b` and `c`, of which the first leads.
+fn start_with_default_tick() -> [Swarmd; 3] {
+    let a = Swarmd::start(&["--raft-tick=1s", "--hostname=a"]);
+    let b = start_joiner(&a, "manager", &["--raft-tick=1s", "--hostname=b"]);
+    let c = start_joiner(&a, "manager", &["--raft-tick=1s", "--hostname=c"]);
+    let nodes = [a, b, c];
+    wait_converged(&nodes);
+    nodes
+}
+
+/// Starts a node on a new host whose MTU exceeds that of the network. With `join`, it joins that
+/// manager's cluster in that role.
+fn start_behind_wrong_mtu(lan: &Lan, link_mtu: u32, join: Option<(&Swarmd, &str)>) -> Swarmd {
+    let host = lan.add_host();
+    host.set_mtu(9000, link_mtu);
+    let Some((manager, role)) = join else {
+        return Swarmd::start_on(&host, &[]);
+    };
+    let flags = [
+        "--join-addr",
+        &manager.remote(),
+        "--join-token",
+        &manager.token(role),
+    ];
+    Swarmd::start_on(&host, &flags)
+}
+
+mod integration {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs root: make test-integration"]
+    async fn large_writes_reads_and_snapshots_pass_a_wrong_mtu() {
+        if !isolation_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut nodes = vec![start_behind_wrong_mtu(&lan, 8950, None)];
+
+        // The other managers join from a snapshot that fills many packets.
+        nodes[0].compact_often().await;
+        let mut control = nodes[0].control().await;
+        for number in 0..50 {
+            let spec = Some(config_spec(&format!("early{number}"), vec![1; 4096]));
+            control
+                .create_config(CreateConfigRequest { spec })
+                .await
+                .unwrap();
+        }
+        wait_compacted(&nodes[0]);
+        for _ in 0..2 {
+            let joiner = start_behind_wrong_mtu(&lan, 8950, Some((&nodes[0], "manager")));
+            nodes.push(joiner);
+        }
+        wait_converged(&nodes);
+        let term = status(&nodes[0])["term"].clone();
+
+        // On the narrowest network, a follower forwards a large request and a large response.
+        for node in &nodes {
+            node.host.as_ref().unwrap().set_mtu(9000, 1280);
+        }
+        let mut control = nodes[1].control().await;
+        let round_trip = async {
+            let spec = Some(config_spec("large", vec![1; 100_000]));
+            let created = control.create_config(CreateConfigRequest { spec }).await;
+            let config_id = created.unwrap().into_inner().config.unwrap().id.clone();
+            control
+                .get_config(GetConfigRequest { config_id })
+                .await
+                .unwrap();
+        };
+        tokio::time::timeout(TIMEOUT, round_trip).await.unwrap();
+        assert_eq!(status(&nodes[0])["term"], term);
+    }
+}
+
 mod slow {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
+    async fn managers_that_start_with_a_wrong_mtu_keep_their_leader() {
+        if !isolation_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let mut nodes = vec![start_behind_wrong_mtu(&lan, 8950, None)];
+        let term = status(&nodes[0])["term"].clone();
+        for _ in 0..2 {
+            let joiner = start_behind_wrong_mtu(&lan, 8950, Some((&nodes[0], "manager")));
+            nodes.push(joiner);
+        }
+        wait_converged(&nodes);
+
+        // Each election would restart the wait for the dead worker.
+        start_behind_wrong_mtu(&lan, 8950, Some((&nodes[0], "worker"))).kill();
+        assert_writes_go_on(&nodes[1], Duration::from_secs(45)).await;
+        assert_eq!(status(&nodes[0])["term"], term);
+        wait_output(&nodes[1], &["--format", "json", "node", "ls"], "DOWN");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
+    async fn leader_that_hardly_runs_stops_no_writes_and_marks_no_healthy_node_down() {
+        let mut nodes = start_with_default_tick();
+        let worker = start_joiner(&nodes[1], "worker", &[]);
+        let healthy_ids = [&nodes[1], &nodes[2], &worker].map(id_of);
+
+        // The first pause makes the followers open new connections to the leader.
+        let thrash = async {
+            let mut pause = Duration::from_secs(4);
+            loop {
+                nodes[0].freeze();
+                tokio::time::sleep(pause).await;
+                nodes[0].thaw();
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                pause = Duration::from_millis(980);
+            }
+        };
+        tokio::select! {
+            () = thrash => {}
+            () = assert_writes_go_on(&nodes[1], Duration::from_secs(90)) => {}
+        }
+        nodes[0].thaw();
+
+        for node in &mut nodes {
+            for line in node.read_log() {
+                let is_about_healthy_node = healthy_ids.iter().any(|id| line.contains(id));
+                assert!(
+                    !(is_about_healthy_node && line.contains("node is down")),
+                    "{line}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
+    async fn followers_with_slow_disks_keep_their_leader_and_are_named() {
+        if !isolation_available() || !program_available("strace") {
+            return;
+        }
+        let nodes = start_with_default_tick();
+        let term = status(&nodes[0])["term"].clone();
+
+        let _tracers = [1, 2].map(|follower| {
+            let mut strace = Command::new("strace");
+            strace.args(["-fqq", "-o/dev/null", "--trace=fsync,fdatasync"]);
+            strace.arg("--inject=fsync,fdatasync:delay_exit=8s");
+            Process::spawn(strace.arg(format!("-p{}", nodes[follower].pid())))
+        });
+        assert_writes_go_on(&nodes[0], Duration::from_secs(60)).await;
+        assert_eq!(status(&nodes[0])["term"], term);
+
+        for name in ["b", "c"] {
+            let finding = format!("the disk of manager {name} is slow");
+            wait_output(&nodes[0], &["doctor", "--quiet"], &finding);
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-slow"]
