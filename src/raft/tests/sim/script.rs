@@ -2,6 +2,7 @@
 //!
 //! A command in parentheses prints nothing. In `status` output, `writes` counts the applied writes
 //! and `quarantined` the writes in the host's quarantined data. `m1'` is a new address of `m1`.
+//! A command that could have no effect, such as `kill` for a host that is down, fails the script.
 //!
 //! | Command | Effect |
 //! |---|---|
@@ -39,20 +40,44 @@ struct Script {
     saved_disk: Data,
 }
 
-fn host_named(text: &str) -> Result<usize, &'static str> {
+fn host_named(text: &str) -> Result<usize, String> {
     (0..HOSTS)
         .find(|host| name(*host) == text)
-        .ok_or("unknown host")
+        .ok_or_else(|| format!("unknown host {text}"))
 }
 
 impl Script {
-    fn perform(&mut self, command: &str, argument: &str) -> Result<(), Box<dyn Error>> {
+    /// Fails if a command would do nothing to `host`. The cluster tolerates that for the sake of
+    /// random schedules, but a script would then not test what it says.
+    fn check_has_effect(&self, command: &str, host: usize) -> Result<(), String> {
+        let cluster = &self.cluster;
+        let state = &cluster.hosts[host];
+        let raft_id = state.disk.lock().data.raft_id;
+        let has_disk_fault = state.disk.lock().fault.is_some();
+        let epoch = Some(cluster.epoch(host));
+        let has_leader = (0..HOSTS).any(|peer| cluster.leader_for(peer, epoch).is_some());
+
+        let obstacle = match command {
+            "kill" | "cut_power" if cluster.is_down(host) => "is down",
+            "recover" | "mark_diverged" if cluster.handle(host).is_none() => "runs no member",
+            "write" | "corrupt" | "save" | "roll_back" if raft_id == 0 => "has no raft data",
+            "roll_back" if self.saved_disk.raft_id != raft_id => "has no saved disk",
+            "demote" if !has_leader => "has no leader",
+            "partition" if state.partition != 0 => "is partitioned already",
+            "heal" if state.partition == 0 => "is not partitioned",
+            "lag" if state.is_lagging => "lags already",
+            "catch_up" if !state.is_lagging => "does not lag",
+            "free" if !has_disk_fault => "has no full disk",
+            _ => return Ok(()),
+        };
+        Err(format!("{} {obstacle}", name(host)))
+    }
+
+    /// Runs a command for one of the hosts that it names.
+    fn perform(&mut self, command: &str, host: usize) -> Result<(), Box<dyn Error>> {
+        self.check_has_effect(command, host)?;
+
         let cluster = &mut self.cluster;
-        if command == "run" {
-            let millis = humantime::parse_duration(argument)?.as_millis() as u64;
-            return Ok(cluster.run(millis * SECOND / 1000)?);
-        }
-        let host = host_named(argument)?;
         let disk = cluster.hosts[host].disk.clone();
         match command {
             "start" => cluster.start(host)?,
@@ -95,30 +120,63 @@ impl Script {
 
 impl Runner for Script {
     fn run(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
-        if command.name == "status" {
-            command.consume_args().reject_rest()?;
-            return Ok(self.cluster.status());
-        }
-        if command.args.is_empty() {
-            return Err("argument missing".into());
-        }
-        for argument in &command.args {
-            if let ("via", Some(joiner)) = (&*command.name, &argument.key) {
-                self.cluster.hosts[host_named(joiner)?].join_via =
-                    Some(host_named(&argument.value)?);
-                continue;
+        let mut args = command.consume_args();
+        let mut output = String::new();
+        match command.name.as_str() {
+            "status" => output = self.cluster.status(),
+            "run" => {
+                let duration = &args.next_pos().ok_or("expected a duration")?.value;
+                let millis = humantime::parse_duration(duration)?.as_millis() as u64;
+                if !millis.is_multiple_of(1000 / SECOND) {
+                    return Err(format!("{duration} is not a whole number of steps").into());
+                }
+                self.cluster.run(millis * SECOND / 1000)?;
             }
-            if let Some(key) = &argument.key {
-                return Err(format!("invalid argument '{key}'").into());
+            "via" => {
+                let pair = args.next_key().ok_or("expected HOST=HOST")?;
+                let joiner = host_named(pair.name())?;
+                self.cluster.hosts[joiner].join_via = Some(host_named(&pair.value)?);
             }
-            self.perform(&command.name, &argument.value)?;
+            verb => {
+                let mut hosts = vec![args.next_pos().ok_or("expected a host")?];
+                // There is only one saved disk.
+                if !matches!(verb, "save" | "roll_back") {
+                    hosts.extend(args.rest_pos());
+                }
+                for host in hosts {
+                    self.perform(verb, host_named(&host.value)?)?;
+                }
+            }
         }
-        Ok(self
-            .cluster
-            .trace
-            .drain(..)
-            .map(|(_, event)| event + "\n")
-            .collect())
+        args.reject_rest()?;
+
+        output.extend(self.cluster.trace.drain(..).map(|(_, event)| event + "\n"));
+        Ok(output)
+    }
+}
+
+#[test]
+fn mistakes_fail_a_script() {
+    for (mistake, expected) in [
+        ("stauts", "expected a host"),
+        ("stop m1", "unknown command stop"),
+        ("kill m11", "unknown host m11"),
+        ("kill m2", "m2 is down"),
+        ("kill m1 after=m2", "invalid argument"),
+        ("status m1", "invalid argument"),
+        ("run 1s 2s", "invalid argument"),
+        ("run 10ms", "not a whole number of steps"),
+        ("via m1 m2", "expected HOST=HOST"),
+        ("heal m1", "m1 is not partitioned"),
+        ("roll_back m1", "m1 has no saved disk"),
+    ] {
+        let mut script = Script {
+            cluster: Cluster::new(0, None),
+            saved_disk: Data::default(),
+        };
+        let input = format!("start m1\n{mistake}\n---\nok\n");
+        let error = goldenscript::generate(&mut script, &input).expect_err(mistake);
+        assert!(error.to_string().contains(expected), "{mistake}: {error}");
     }
 }
 
