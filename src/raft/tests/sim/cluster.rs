@@ -471,6 +471,9 @@ impl Cluster {
         let mut disk = self.hosts[host].disk.lock();
         let mut data = std::mem::take(&mut disk.data);
         data.crash(kind);
+
+        // All connections end, but only a kernel that still runs tells the peers that the process
+        // has exited.
         for peer in (0..HOSTS).filter_map(|peer| self.member(peer)) {
             peer.outbox.peers.lock().remove(&data.raft_id);
         }
@@ -481,6 +484,8 @@ impl Cluster {
                 });
             }
         }
+
+        // A fault of the disk outlasts the process, whereas its waiting clients do not.
         *disk = DiskState {
             data,
             fault: disk.fault,
@@ -520,6 +525,7 @@ impl Cluster {
             let (reply, _) = tokio::sync::oneshot::channel();
             return self.request(leader, Request::Transfer { reply });
         }
+
         self.hosts[host].demoted = true;
         let raft_id = self.hosts[host].disk.lock().data.raft_id;
         self.request_conf_change(leader, ChangeKind::Remove, self.raft_member(host, raft_id));
@@ -645,6 +651,7 @@ impl Cluster {
                 .count(),
             ..LocalLog::default()
         };
+
         start_mode::choose(&StartFacts {
             request,
             data: if data.hard_state.commit == 0 {
@@ -676,9 +683,13 @@ impl Cluster {
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
             }
             StartMode::Force { .. } => {
+                // The operator would end up with two recovered clusters, although this host could
+                // have known of the first.
                 if !self.reached_successors(host).is_empty() {
                     return Err(Violation::ForcedBesideSuccessor(name(host)));
                 }
+
+                // Commit the whole log, and entries that leave this host as the only member.
                 let data = &mut disk.lock().data;
                 let former_members: Vec<_> = data.members_at_log_end().members().cloned().collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
@@ -686,6 +697,7 @@ impl Cluster {
                     fork_entries(&own_record, &former_members, fork.index, hard_state.term);
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
+
                 self.last_epoch += 1;
                 self.parent_epochs.insert(self.last_epoch, data.epoch.id);
                 data.epoch = data.epoch.fork(self.last_epoch, &former_members);
@@ -703,6 +715,7 @@ impl Cluster {
                 return Ok(());
             }
         }
+
         self.launch(host)?;
         if *mode == StartMode::Resume {
             // A member that starts gets no time for an election.
@@ -745,12 +758,15 @@ impl Cluster {
         let Some(leader) = leader else {
             return Ok(());
         };
+
         let JoinPlan { raft_id, changes } = self.call_join(host, leader, joiner.raft_id, 0);
         // Try again later if changes remain, or if the response is lost.
         if !changes.is_empty() || self.rng.random_bool(self.loss_probability) {
             self.hosts[host].process = Process::Joining(Joiner { raft_id, ..joiner });
             return Ok(());
         }
+
+        // The host is admitted, and begins with an empty log in the epoch of that leader.
         let epoch = self.member(leader).unwrap().directory.epoch().clone();
         self.discard(host, Discard::Erase)?;
         {
@@ -762,6 +778,8 @@ impl Cluster {
             self.crash(host, Crash::ProcessExit);
             return Ok(());
         }
+
+        // The empty log names no members, so their addresses come from the response.
         self.launch(host)?;
         for peer in self.handle(leader).unwrap().configuration().members() {
             self.member(host)
@@ -805,6 +823,7 @@ impl Cluster {
         if self.disabled == Some(Mechanism::Resignation) {
             config.progress_timeouts = 1e6;
         }
+
         let applied = Applied {
             index: state.applied.index,
             membership: state.membership,
@@ -824,6 +843,7 @@ impl Cluster {
             self.now(),
         )
         .map_err(|error| Violation::Failed(error.to_string()))?;
+
         self.hosts[host].process = Process::Running(Box::new(Member {
             handle: node.handle(),
             node,
@@ -851,9 +871,12 @@ impl Cluster {
         }
         self.report_health_to(host);
         self.update_fence(host, has_leader, 1);
+
         if self.caught_up.contains(&hello.raft_id) {
             self.hosts[host].rejoin_via = None;
         }
+
+        // A member that has moved updates its address by joining again.
         if status
             .members
             .iter()
@@ -872,6 +895,9 @@ impl Cluster {
         let Process::Running(member) = process else {
             return;
         };
+
+        // Decide without the code under test whether the member is left behind. A successor beside
+        // which it has had a leader does not count, because a side that serves goes on serving.
         let raft_id = member.handle.raft_id();
         let mut meetings = successors.iter().map(|epoch| (raft_id, *epoch));
         if has_leader {
@@ -888,6 +914,7 @@ impl Cluster {
             self.left_behind.insert(raft_id);
         }
 
+        // Run the real fence, and undo the part that the test has disabled.
         member.fence.observe(has_leader, &peers);
         let record = member.fence.record();
         let is_enforced = match self.disabled {
@@ -912,6 +939,7 @@ impl Cluster {
                 directory.addresses()
             })
         };
+
         let reported_addrs: Vec<_> = self
             .known_hosts(host)
             .into_iter()
@@ -936,6 +964,7 @@ impl Cluster {
         if self.disabled == Some(Mechanism::Handshake) {
             hello.addr.clear();
         }
+
         let result =
             receiver
                 .directory
@@ -983,6 +1012,7 @@ impl Cluster {
         if is_follower || self.disabled == Some(Mechanism::FirstElectionRule) {
             return;
         }
+
         let mut peers = member.outbox.peers.lock();
         for raft_id in member.handle.configuration().voters() {
             let Some(peer) = self.route_to_running(host, raft_id) else {
@@ -1041,6 +1071,8 @@ impl Cluster {
             let is_too_large = is_large && !self.carries_large_messages(from, *to);
             !(is_lost || is_ignored || is_too_large)
         };
+
+        // raft-rs sends a peer nothing more until it learns the outcome of a snapshot.
         let sender = self.member(from).unwrap();
         let Some(to) = self.route(from, message.to()).filter(arrives) else {
             if message.snapshot.is_some() {
@@ -1048,6 +1080,8 @@ impl Cluster {
             }
             return;
         };
+
+        // Like the transport, replace the placeholder of raft-rs with the current state.
         let snapshot = message.snapshot.as_mut().map(|snapshot| {
             let state = self.hosts[from].disk.lock().data.state.clone();
             snapshot.metadata = Some(raftpb::SnapshotMetadata {
@@ -1057,6 +1091,7 @@ impl Cluster {
             });
             state
         });
+
         let hello = sender.directory.hello().clone();
         let delivery_step = self.step + 1 + self.rng.random_range(0..=self.delay_steps_max);
         self.network.entry(delivery_step).or_default().push(Packet {
@@ -1088,6 +1123,7 @@ impl Cluster {
         if !is_accepted {
             return;
         }
+
         if snapshot.is_some() {
             self.log(to, format!("received a snapshot from {}", name(from)));
             self.hosts[to].disk.lock().received_snapshot = snapshot;
@@ -1144,6 +1180,8 @@ impl Cluster {
             seconds_beside_successor,
             ..
         } = &mut **member;
+
+        // Run one iteration of the raft loop, and then the applier, which may fall behind.
         let batch = handle
             .shared
             .inbox
@@ -1152,6 +1190,9 @@ impl Cluster {
         while !self.rng.random_bool(self.loss_probability)
             && applier.step().unwrap() == ApplyStep::Progressed
         {}
+
+        // A member that was left behind may follow a leader, which lifts its fence. If it wins an
+        // election first, it has founded a second cluster.
         let leader = handle.shared.status.lock().leader;
         if let Some(leader) = leader {
             *seconds_beside_successor = 0;
@@ -1159,6 +1200,7 @@ impl Cluster {
                 return Err(Violation::ElectedBesideSuccessor(name(host)));
             }
         }
+
         let messages = std::mem::take(&mut *outbox.messages.lock());
         if was_marked {
             self.check_marked_member(host, last_before, &messages)?;
@@ -1168,6 +1210,8 @@ impl Cluster {
             self.send(host, message);
         }
         self.check_applied(host)?;
+
+        // React to the end of the member as its manager would.
         match result {
             Ok(_) => {}
             Err(Fatal::RestartRequired) => self.start_member(host, None)?,
@@ -1175,6 +1219,9 @@ impl Cluster {
                 self.log(host, "removed");
                 let is_rolled_back = self.handle(host).unwrap().status().is_rolled_back;
                 self.crash(host, Crash::ProcessExit);
+
+                // Data may be erased only if a quorum is known to hold it. After a rollback, the
+                // group may lack some of it.
                 let raft_id = self.hosts[host].disk.lock().data.raft_id;
                 let is_expendable = self.hosts[host].demoted || !self.caught_up.contains(&raft_id);
                 if is_expendable && !is_rolled_back {
@@ -1272,8 +1319,12 @@ impl Cluster {
             state,
             ..
         } = &disk.data;
+
+        // From now on, the other checks demand that these writes survive.
         self.acked
             .extend(disk.acked.drain(..).map(|write| (write, epoch.id)));
+
+        // A joiner that has applied its own admission is one on which the group may rely.
         if state
             .membership
             .members
@@ -1282,6 +1333,9 @@ impl Cluster {
         {
             self.caught_up.insert(*raft_id);
         }
+
+        // The first member to apply an index sets its hash. Epochs may differ, because a forced
+        // recovery continues from one copy.
         for (index, hash) in disk.hashes.drain(..) {
             if *self.hashes.entry((epoch.id, index)).or_insert(hash) != hash {
                 return Err(Violation::Diverged {
@@ -1297,6 +1351,9 @@ impl Cluster {
     /// unless an operator has discarded a copy of it.
     fn discard(&mut self, host: usize, discard: Discard) -> Result {
         let writes = std::mem::take(&mut self.hosts[host].disk.lock().data).writes();
+
+        // A wipe excuses the loss of a write. So does the eviction of a quarantined copy, since
+        // only the newest are promised.
         let copies = &mut self.hosts[host].quarantine;
         match discard {
             Discard::Wipe => self.discarded_writes.extend(&writes),
@@ -1306,6 +1363,9 @@ impl Cluster {
         while copies.len() > COPIES_MAX {
             self.discarded_writes.extend(copies.remove(0));
         }
+
+        // An operator can still recover a quarantined write. Any other must be in the raft data of
+        // some host.
         let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
         let without_other_copy = copies.fold(
             &writes - &self.discarded_writes,
@@ -1325,6 +1385,8 @@ impl Cluster {
             .iter()
             .flat_map(|peer| self.hosts[*peer].disk.lock().data.writes())
             .collect();
+
+        // A write that was never acknowledged may be lost.
         match writes
             .difference(&stored_writes)
             .find(|write| self.is_acked(**write))
@@ -1354,6 +1416,9 @@ impl Cluster {
         let Some(handle) = self.handle(host).filter(|handle| !handle.is_fenced()) else {
             return false;
         };
+
+        // A host that is behind may count voters that were removed. The peer that is ahead is
+        // judged instead.
         let handle_in_epoch = |peer| {
             self.handle(peer)
                 .filter(|_| self.epoch(peer) == self.epoch(host))
@@ -1366,6 +1431,8 @@ impl Cluster {
         {
             return false;
         }
+
+        // A host that has rejoined has another raft ID, and cannot vote for its former one.
         let is_up = |raft_id| {
             raft_id == handle.raft_id()
                 || self
@@ -1374,6 +1441,8 @@ impl Cluster {
                     .and_then(handle_in_epoch)
                     .is_some_and(|peer| peer.raft_id() == raft_id && !peer.is_fenced())
         };
+
+        // A joiner that never caught up must not cost the others their quorum, so it is no excuse.
         let members = handle.configuration();
         let voters = members.voters().filter(|id| self.caught_up.contains(id));
         members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).has_quorum()
@@ -1387,15 +1456,20 @@ impl Cluster {
         for host in &self.hosts {
             host.disk.lock().fault = None;
         }
+
         // Test writes, each with the host that proposed it.
         let mut probes: Vec<(u64, usize)> = Vec::new();
         let mut live_epochs = BTreeSet::new();
         let deadline = self.step + LIVENESS_TIMEOUT;
         loop {
+            // Write on every host, because a deposed leader may not know it yet.
             for leader in 0..HOSTS {
                 probes.extend(self.write(leader).map(|write| (write, leader)));
             }
             self.run(SECOND / 2)?;
+
+            // An acknowledged write proves that its leader is current. That leader must have the
+            // earlier writes of its epoch, but a forced recovery may have given up those of others.
             for (probe, leader) in probes.drain(..).filter(|(probe, _)| self.is_acked(*probe)) {
                 let epoch = self.acked[&probe];
                 let earlier_writes = self
@@ -1411,6 +1485,8 @@ impl Cluster {
                     live_epochs.insert(epoch);
                 }
             }
+
+            // Only an epoch with a healthy majority owes a commit.
             match (0..HOSTS)
                 .find(|host| !live_epochs.contains(&self.epoch(*host)) && self.has_majority(*host))
             {
@@ -1438,6 +1514,7 @@ impl Cluster {
                 Process::Running(member) if member.handle.is_fenced() => "fenced",
                 Process::Running(_) => "leaderless",
             };
+
             let membership = &data.state.membership;
             let describe = |member: &RaftMember| {
                 let is_learner = membership.conf_state.learners.contains(&member.raft_id);
@@ -1449,6 +1526,7 @@ impl Cluster {
             };
             let mut members: Vec<_> = membership.members.iter().map(describe).collect();
             members.sort();
+
             let status = self.handle(host).map(Handle::status).unwrap_or_default();
             let fault = status
                 .storage_error
@@ -1458,6 +1536,7 @@ impl Cluster {
             let quarantined: Vec<_> = copies
                 .map(|writes| format!(" quarantined={}", writes.len()))
                 .collect();
+
             text += &format!(
                 "{} {role:<10} epoch={} writes={} members=[{}]{}{}\n",
                 name(host),

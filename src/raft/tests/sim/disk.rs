@@ -120,6 +120,10 @@ impl Data {
         // A later term supersedes the votes and entries of an earlier one.
         let is_stored =
             |is_in_log: bool| term > message.term() || (term == message.term() && is_in_log);
+
+        // A forgotten vote could elect two leaders, and a forgotten entry would break its quorum. A
+        // leader may send entries before its own sync, but not the commit of a removal, on which
+        // the removed member discards its data.
         let is_backed = match message.r#type() {
             MessageType::MsgVote => is_stored(vote == self.raft_id),
             MessageType::MsgVoteResp => is_stored(message.reject() || vote == message.to()),
@@ -160,12 +164,16 @@ impl Data {
         if kind == Crash::PowerLoss {
             self.state = self.synced_state.clone();
         }
+
+        // A start completes an installation that the crash has interrupted.
         if std::mem::take(&mut self.state.installing) {
             if self.truncated != self.state.applied {
                 self.reset(self.state.applied);
             }
             self.sync_state();
         }
+
+        // An applied entry was committed, even if the log has not recorded that.
         self.hard_state.commit = self.synced_commit.max(self.state.applied.index);
     }
 
@@ -342,11 +350,13 @@ impl LogStore for Disk {
 impl StateMachine for Disk {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
         self.write_store(|disk| {
+            // Otherwise a power loss could leave the state ahead of the log.
             if let Some(last) = entries.last() {
                 let mut logged = disk.data.entries.iter().rev();
                 let is_logged = logged.any(|it| (it.index, it.term) == (last.index, last.term));
                 assert!(is_logged, "entry applied before it was durable");
             }
+
             let state = &mut disk.data.state;
             for CommittedEntry {
                 index,
@@ -359,6 +369,8 @@ impl StateMachine for Disk {
                     state.applied.index + 1,
                     "entries applied out of order"
                 );
+
+                // Each hash covers the previous one, so equal hashes mean equal histories.
                 let mut hasher = DefaultHasher::new();
                 (state.hash, term).hash(&mut hasher);
                 match payload {
@@ -406,6 +418,8 @@ impl StateMachine for Disk {
                 disk.data.hard_state.term >= term,
                 "snapshot installed before its term was durable"
             );
+
+            // A later snapshot may have replaced the one that raft-rs has accepted.
             let position = LogPosition { index, term };
             let Some(state) = disk
                 .received_snapshot
@@ -413,6 +427,7 @@ impl StateMachine for Disk {
             else {
                 return InstallOutcome::Unusable;
             };
+
             disk.hashes.push((index, state.hash));
             disk.data.state = State {
                 installing: true,

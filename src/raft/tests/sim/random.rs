@@ -162,10 +162,13 @@ fn simulate(cluster: &mut Cluster, has_grey_failures: bool) -> Result {
             .iter()
             .filter(|_| cluster.rng.random_bool(0.6)),
     );
+
+    // The other hosts join later, among the faults.
     for host in 0..cluster.rng.random_range(1..=host_count) {
         cluster.start(host)?;
         cluster.run(SECOND)?;
     }
+
     let mut may_need_force = false;
     for _ in 0..ACTIONS_PER_SEED {
         let (action, _) = *actions
@@ -182,6 +185,7 @@ fn simulate(cluster: &mut Cluster, has_grey_failures: bool) -> Result {
         );
         let host = cluster.rng.random_range(0..host_count);
         perform(cluster, action, host)?;
+
         // A short gap (up to 8 steps) lets the next action interrupt this one; a long gap lets this
         // one complete.
         let gap = *[8, 2 * SECOND].choose(&mut cluster.rng).unwrap();
@@ -194,6 +198,7 @@ fn simulate(cluster: &mut Cluster, has_grey_failures: bool) -> Result {
             cluster.run(1)?;
         }
     }
+
     cluster.check_liveness()?;
     repair(cluster, host_count, may_need_force)
 }
@@ -205,6 +210,7 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;
     let mut surviving_epoch = None;
+
     // For up to two simulated minutes. Every 5 s, hosts outside the leader's epoch are told to
     // rejoin and stopped hosts are started.
     for second in 0..120 {
@@ -224,6 +230,7 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
                 cluster.start(host)?;
             }
         }
+
         // Force a recovery about every 8 s for as long as there is no leader.
         if may_need_force && leaderless_seconds % 8 == 7 {
             let has_data =
@@ -238,6 +245,7 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
             };
             perform(cluster, Action::Recover, survivor)?;
         }
+
         cluster.run(SECOND)?;
         let has_converged = |host| {
             surviving_epoch == Some(cluster.epoch(host))
@@ -285,6 +293,8 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
         cluster.start(host)?;
         cluster.run(3 * SECOND)?;
     }
+
+    // Copy one disk, and then write while only a bare majority runs.
     let quorum = host_count / 2 + 1;
     let victim = cluster.rng.random_range(0..quorum);
     let earlier = cluster.hosts[victim].disk.lock().data.clone();
@@ -296,6 +306,8 @@ fn roll_back_one_disk(seed: u64, disabled: Option<Mechanism>) -> Result {
         cluster.start(0)?;
     }
     cluster.check_liveness()?;
+
+    // The victim and the hosts that were down are now a majority without those writes.
     for host in 0..quorum {
         perform(&mut cluster, Action::CutPower, host)?;
     }
