@@ -79,11 +79,6 @@ impl Resignation {
             return false;
         }
 
-        // raft-rs deposes a leader whose quorum is silent, and that leader needs no pause.
-        if !is_quorum(members, |id| id == raft.id || responds(raft, id)) {
-            return false;
-        }
-
         // A leader that cannot be replaced still serves reads, and names the voters at fault.
         is_quorum(members, |id| {
             id != raft.id && !is_down(raft, members, outbox, id)
