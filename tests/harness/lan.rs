@@ -137,6 +137,13 @@ impl Host {
             .run(&format!("tc qdisc replace dev {} root {queue}", self.name));
     }
 
+    /// Limits the traffic from this host, to all others together, to `rate`.
+    pub fn limit_uplink(&self, rate: &str) {
+        let queue = format!("tbf rate {rate} burst 16kb latency 200ms");
+        self.namespace
+            .run(&format!("tc qdisc replace dev eth0 root {queue}"));
+    }
+
     /// Gives the host an MTU of `host_mtu`, while its link silently drops the packets that exceed
     /// `link_mtu`.
     pub fn set_mtu(&self, host_mtu: u32, link_mtu: u32) {

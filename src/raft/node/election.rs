@@ -325,6 +325,120 @@ mod tests {
         }
     }
 
+    const NO_ENGINES: Peers = Peers { are_engines: false };
+
+    /// One of three voters, which has just started.
+    struct Voter {
+        raw: RawNode<raft::storage::MemStorage>,
+        timer: ElectionTimer,
+        members: Members,
+        now: Instant,
+    }
+
+    impl Voter {
+        fn new(raft_id: u64) -> Voter {
+            let config = Config::new(raft_id, Default::default());
+            let storage = raft::storage::MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
+            let logger = crate::raft::logging::logger();
+            let members = [1, 2, 3].map(|raft_id| RaftMember {
+                raft_id,
+                ..RaftMember::default()
+            });
+            let now = Instant::now();
+            Voter {
+                raw: RawNode::new(&config.to_raft_rs(0), storage, &logger).unwrap(),
+                timer: ElectionTimer::new(&config, 0, now),
+                members: Members::new(members.into(), Vec::new()),
+                now,
+            }
+        }
+
+        fn should_campaign(&mut self) -> bool {
+            self.timer
+                .poll_if_due(&mut self.raw, &self.members, &NO_ENGINES, self.now);
+            self.timer
+                .should_campaign(&self.raw.raft, &self.members, self.now)
+        }
+
+        fn millis_until_campaign(&mut self) -> u128 {
+            let start = self.now;
+            while !self.should_campaign() {
+                self.now = self.timer.deadline();
+            }
+            (self.now - start).as_millis()
+        }
+    }
+
+    #[test]
+    fn member_that_starts_waits_for_a_leader() {
+        assert!((1000..=1500).contains(&Voter::new(1).millis_until_campaign()));
+    }
+
+    #[test]
+    fn followers_campaign_one_after_another() {
+        let delays = [2, 3].map(|raft_id| {
+            let mut voter = Voter::new(raft_id);
+            voter.raw.raft.become_follower(1, 1);
+            assert!(!voter.should_campaign());
+            give_up_leader(&mut voter.raw.raft, 1, "it has exited");
+            voter.millis_until_campaign()
+        });
+        assert_eq!(delays, [50, 200]);
+    }
+
+    #[test]
+    fn own_fsync_does_not_use_up_the_time_of_an_election() {
+        let mut voter = Voter::new(1);
+        voter.raw.raft.become_candidate();
+        assert!(!voter.should_campaign());
+
+        voter.now += Duration::from_secs(8);
+        assert!(voter.millis_until_campaign() >= 900);
+    }
+
+    #[test]
+    fn one_of_two_crossing_pre_votes_is_withdrawn() {
+        let roles = [(2, 3), (3, 2)].map(|(raft_id, rival)| {
+            let mut voter = Voter::new(raft_id);
+            voter.raw.campaign().unwrap();
+            let pre_vote = Message {
+                msg_type: MessageType::MsgRequestPreVote,
+                from: rival,
+                term: 1,
+                ..Message::default()
+            };
+            observe_campaign(&mut voter.raw.raft, &pre_vote);
+            voter.raw.raft.state
+        });
+        assert_eq!(roles, [StateRole::PreCandidate, StateRole::Follower]);
+    }
+
+    #[test]
+    fn leader_steps_down_once_its_quorum_has_been_stopped_for_3_s() {
+        struct StoppedPeers;
+        impl Outbox for StoppedPeers {
+            fn send(&mut self, _messages: Vec<raftpb::Message>) {}
+
+            fn is_stopped(&self, raft_id: u64) -> bool {
+                raft_id != 1
+            }
+        }
+
+        let mut voter = Voter::new(1);
+        voter.raw.raft.become_candidate();
+        voter.raw.raft.become_leader();
+        assert!(!voter.should_campaign());
+
+        let mut now = voter.now;
+        while voter.raw.raft.state == StateRole::Leader {
+            now = voter.timer.deadline();
+            voter
+                .timer
+                .poll_if_due(&mut voter.raw, &voter.members, &StoppedPeers, now);
+        }
+        assert_eq!((now - voter.now).as_secs(), 3);
+    }
+
     #[test]
     fn short_tick_is_not_used_beside_engines() {
         let mut config = Config::new(1, Default::default());

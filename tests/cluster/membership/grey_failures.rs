@@ -97,9 +97,9 @@ fn start_with_default_tick() -> [Swarmd; 3] {
 
 /// Starts a node on a new host whose MTU exceeds that of the network. With `join`, it joins that
 /// manager's cluster in that role.
-fn start_behind_wrong_mtu(lan: &Lan, link_mtu: u32, join: Option<(&Swarmd, &str)>) -> Swarmd {
+fn start_behind_wrong_mtu(lan: &Lan, join: Option<(&Swarmd, &str)>) -> Swarmd {
     let host = lan.add_host();
-    host.set_mtu(9000, link_mtu);
+    host.set_mtu(9000, 8950);
     let Some((manager, role)) = join else {
         return Swarmd::start_on(&host, &[]);
     };
@@ -122,7 +122,7 @@ mod integration {
             return;
         }
         let lan = Lan::new();
-        let mut nodes = vec![start_behind_wrong_mtu(&lan, 8950, None)];
+        let mut nodes = vec![start_behind_wrong_mtu(&lan, None)];
 
         // The other managers join from a snapshot that fills many packets.
         nodes[0].compact_often().await;
@@ -136,7 +136,7 @@ mod integration {
         }
         wait_compacted(&nodes[0]);
         for _ in 0..2 {
-            let joiner = start_behind_wrong_mtu(&lan, 8950, Some((&nodes[0], "manager")));
+            let joiner = start_behind_wrong_mtu(&lan, Some((&nodes[0], "manager")));
             nodes.push(joiner);
         }
         wait_converged(&nodes);
@@ -171,19 +171,53 @@ mod slow {
             return;
         }
         let lan = Lan::new();
-        let mut nodes = vec![start_behind_wrong_mtu(&lan, 8950, None)];
+        let mut nodes = vec![start_behind_wrong_mtu(&lan, None)];
         let term = status(&nodes[0])["term"].clone();
         for _ in 0..2 {
-            let joiner = start_behind_wrong_mtu(&lan, 8950, Some((&nodes[0], "manager")));
+            let joiner = start_behind_wrong_mtu(&lan, Some((&nodes[0], "manager")));
             nodes.push(joiner);
         }
         wait_converged(&nodes);
 
         // Each election would restart the wait for the dead worker.
-        start_behind_wrong_mtu(&lan, 8950, Some((&nodes[0], "worker"))).kill();
+        start_behind_wrong_mtu(&lan, Some((&nodes[0], "worker"))).kill();
         assert_writes_go_on(&nodes[1], Duration::from_secs(45)).await;
         assert_eq!(status(&nodes[0])["term"], term);
         wait_output(&nodes[1], &["--format", "json", "node", "ls"], "DOWN");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
+    async fn large_entry_leaves_through_a_thin_uplink_without_an_election() {
+        if !isolation_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let host = lan.add_host();
+        let leader = Swarmd::start_on(&host, &[]);
+        let flags = [
+            "--join-addr",
+            &leader.remote(),
+            "--join-token",
+            &leader.token("manager"),
+        ];
+        let mut nodes = vec![leader];
+        for _ in 0..2 {
+            nodes.push(Swarmd::start_on(&lan.add_host(), &flags));
+        }
+        wait_converged(&nodes);
+        let term = status(&nodes[0])["term"].clone();
+
+        // The two copies of the entry take 20 s, so the client may time out.
+        host.limit_uplink("400kbit");
+        let spec = Some(config_spec(
+            "large",
+            rand::random_iter().take(490_000).collect(),
+        ));
+        let mut control = nodes[0].control().await;
+        let _ = control.create_config(CreateConfigRequest { spec }).await;
+        wait_output(&nodes[0], &["config", "ls"], "large");
+        assert_eq!(status(&nodes[0])["term"], term);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -109,6 +109,8 @@ struct SimOutbox {
     messages: Arc<Mutex<Vec<raftpb::Message>>>,
     /// The capabilities that each connected peer reported when the connection opened, by raft ID.
     peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
+    /// Whether the peers report that they are receiving the fragments of a large entry.
+    is_sending_fragments: Arc<Mutex<bool>>,
 }
 
 impl Outbox for SimOutbox {
@@ -117,6 +119,10 @@ impl Outbox for SimOutbox {
             self.disk.lock().data.assert_backs(message);
         }
         self.messages.lock().extend(messages);
+    }
+
+    fn is_receiving(&self, _raft_id: u64) -> bool {
+        *self.is_sending_fragments.lock()
     }
 
     fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
@@ -529,6 +535,15 @@ impl Cluster {
         self.hosts[host].demoted = true;
         let raft_id = self.hosts[host].disk.lock().data.raft_id;
         self.request_conf_change(leader, ChangeKind::Remove, self.raft_member(host, raft_id));
+    }
+
+    /// Makes a leader remove itself, as in a forced demotion.
+    pub(crate) fn remove_leader(&mut self, leader: usize) {
+        let handle = self.handle(leader).unwrap();
+        handle.set_force_demotion(&name(leader), true);
+        let member = self.raft_member(leader, handle.raft_id());
+        self.hosts[leader].demoted = true;
+        self.request_conf_change(leader, ChangeKind::Remove, member);
     }
 
     /// Makes an applied entry unreadable, if the log has one before the applied index.
@@ -1055,6 +1070,26 @@ impl Cluster {
             }
             Arc::make_mut(capabilities).health = Some(health);
         }
+    }
+
+    /// Runs for `seconds` in which the fragments of a large entry hold up all messages of `leader`.
+    pub(crate) fn send_fragments(&mut self, leader: usize, seconds: u64) -> Result {
+        let member = self.member(leader).unwrap();
+        let raft_id = member.handle.raft_id();
+        let is_sending = member.outbox.is_sending_fragments.clone();
+        *is_sending.lock() = true;
+        self.hosts[leader].partition = 1;
+
+        for _ in 0..seconds {
+            for peer in (0..HOSTS).filter_map(|peer| self.handle(peer)) {
+                peer.report(Request::FragmentArrived { raft_id });
+            }
+            self.run(SECOND)?;
+        }
+
+        *is_sending.lock() = false;
+        self.hosts[leader].partition = 0;
+        Ok(())
     }
 
     fn carries_large_messages(&self, from: usize, to: usize) -> bool {

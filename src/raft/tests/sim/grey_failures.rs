@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raft::eraftpb::{Message, MessageType};
+
 use super::cluster::{Cluster, Mechanism, Result, SECOND, Violation};
 use super::disk::{Crash, Fault};
 use crate::raft::Status;
@@ -210,6 +212,76 @@ fn marked_member_leaves_the_election_to_the_others() -> Result {
     cluster.crash(0, Crash::ProcessExit);
     assert!(commits_within(&mut cluster, 2)?);
     assert_eq!(status(&cluster, 2).term, term + 1);
+    Ok(())
+}
+
+#[test]
+fn marked_member_ignores_a_transfer() -> Result {
+    let mut cluster = start(3, None)?;
+    let leader = status(&cluster, 0);
+    cluster.mark_diverged(1);
+    cluster.run(SECOND)?;
+
+    // A Docker Engine knows of no marks when it chooses its successor.
+    cluster.handle(1).unwrap().step(Message {
+        msg_type: MessageType::MsgTimeoutNow,
+        from: leader.raft_id,
+        term: leader.term,
+        ..Message::default()
+    });
+    cluster.run(SECOND)?;
+    assert_eq!(status(&cluster, 0).term, leader.term);
+    Ok(())
+}
+
+#[test]
+fn entry_that_takes_a_minute_to_arrive_causes_no_election() -> Result {
+    let mut cluster = start(3, None)?;
+    let term = status(&cluster, 0).term;
+    cluster.write(0).unwrap();
+    cluster.send_fragments(0, 60)?;
+
+    assert!(commits_within(&mut cluster, 3)?);
+    assert_eq!(status(&cluster, 0).term, term);
+    Ok(())
+}
+
+#[test]
+fn first_election_does_not_wait_forever_for_the_latest_log() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.crash(1, Crash::ProcessExit);
+    cluster.crash(2, Crash::ProcessExit);
+    cluster.write(0).unwrap();
+    cluster.run(SECOND)?;
+
+    // The only host with that entry accepts connections, but its raft thread hangs.
+    cluster.stall(0, 100 * SECOND);
+    cluster.start(1)?;
+    cluster.start(2)?;
+    cluster.run(55 * SECOND)?;
+    assert!(commits_within(&mut cluster, 2)?);
+    Ok(())
+}
+
+#[test]
+fn follower_that_was_cut_off_does_not_depose_the_leader() -> Result {
+    let mut cluster = start(3, None)?;
+    let term = status(&cluster, 0).term;
+    cluster.hosts[2].partition = 1;
+    cluster.run(20 * SECOND)?;
+
+    cluster.hosts[2].partition = 0;
+    cluster.run(3 * SECOND)?;
+    assert_eq!(status(&cluster, 0).term, term);
+    Ok(())
+}
+
+#[test]
+fn leader_that_is_cut_off_steps_down() -> Result {
+    let mut cluster = start(3, None)?;
+    cluster.hosts[0].partition = 1;
+    cluster.run(25 * SECOND)?;
+    assert!(!status(&cluster, 0).is_leader);
     Ok(())
 }
 

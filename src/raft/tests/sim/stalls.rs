@@ -116,6 +116,16 @@ mod counted {
     }
 
     #[test]
+    fn removed_leader_is_replaced_at_once() {
+        for_each_seed(default_tick(), |cluster| {
+            cluster.remove_leader(0);
+            cluster.run(SECOND / 2)?;
+            assert!(cluster.is_down(0));
+            assert_writes_within(cluster, SECOND)
+        });
+    }
+
+    #[test]
     fn leader_is_elected_although_every_vote_takes_seconds() {
         for_each_seed(default_tick(), |cluster| {
             cluster.crash(0, Crash::ProcessExit);
