@@ -302,9 +302,14 @@ mod tests {
         let functions: std::collections::HashSet<_> = functions.collect();
         let guide = std::fs::read_to_string("docs/design/security.md").unwrap();
         let (_, table) = guide.split_once("\n## Tests\n").unwrap();
-        // The guarantees name their tests in the last column of each table.
+        // The guarantees and the mechanisms of elections name their tests in the last column.
         let guarantees = std::fs::read_to_string("docs/reference/guarantees.md").unwrap();
-        let cells = guarantees.lines().filter_map(|row| row.rsplit('|').nth(1));
+        let raft = std::fs::read_to_string("docs/design/raft.md").unwrap();
+        let mechanisms = raft
+            .split("\n#")
+            .find(|part| part.starts_with("## Mechanisms"));
+        let rows = guarantees.lines().chain(mechanisms.unwrap().lines());
+        let cells = rows.filter_map(|row| row.rsplit('|').nth(1));
         let lists: String = cells.chain([table]).collect();
         for name in lists.split('`').skip(1).step_by(2) {
             assert!(functions.contains(name), "{name}");
