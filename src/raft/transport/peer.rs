@@ -20,12 +20,12 @@ use tonic::{Code, Status};
 
 use super::send_queue::Queue;
 use super::{Contact, Shared, fragments, handshake, snapshot};
+use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
-use crate::api::admin::{CapabilitiesRequest, PeerMessage};
 use crate::api::raftpb;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
-use crate::identity::tls::connect::{ConnectError, OnClose, connect_manager, connect_raft};
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_raft};
 use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
 use crate::runtime::Backoff;
@@ -55,17 +55,11 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The size of a probe, which fills a packet even with jumbo frames. The peer sends it back.
-const PROBE_BYTES: usize = 16 * 1024;
-/// The time after connecting at which a probe counts as lost. The next probe cancels one that took
-/// over a second to connect, so an overloaded host does not pass for a lossy link.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to a peer's task, which stops when this is dropped.
 pub(crate) struct Peer {
     link: Arc<PeerLink>,
     _task: AbortOnDropHandle<()>,
-    _probe: Option<AbortOnDropHandle<()>>,
 }
 
 /// The state shared by a [`Peer`] and its task.
@@ -96,11 +90,7 @@ impl Peer {
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
         };
         let _task = AbortOnDropHandle::new(link.shared.raft_runtime.spawn(task.run()));
-        Peer {
-            link,
-            _task,
-            _probe: None,
-        }
+        Peer { link, _task }
     }
 
     pub(crate) fn addr(&self) -> &str {
@@ -125,17 +115,6 @@ impl Peer {
         self.link.queue.push(message)
     }
 
-    /// Tests in the background whether a large message reaches the peer. Cancels the last probe.
-    pub(crate) fn probe_link(&mut self) {
-        let link = self.link.clone();
-        let task = self.link.shared.runtime.spawn(async move {
-            if let Some(outcome) = link.send_probe().await {
-                link.shared.report(outcome);
-            }
-        });
-        self._probe = Some(AbortOnDropHandle::new(task));
-    }
-
     /// Stops the task after a grace period for queued messages.
     pub(crate) fn stop_after_grace_period(self) {
         self.link.shared.runtime.clone().spawn(async move {
@@ -146,27 +125,6 @@ impl Peer {
 }
 
 impl PeerLink {
-    /// Sends a large request, and returns the outcome unless the peer is unreachable. The request
-    /// has a connection of its own, because a lost packet blocks all messages behind it.
-    async fn send_probe(&self) -> Option<Request> {
-        let raft_id = self.raft_id;
-        let channel = connect_manager(&self.shared.security, &self.addr).await;
-        let mut client = PeerClient::new(channel.ok()?);
-
-        let request = CapabilitiesRequest {
-            padding: vec![0; PROBE_BYTES],
-        };
-        match tokio::time::timeout(PROBE_TIMEOUT, client.capabilities(request)).await {
-            Ok(Ok(_)) => Some(Request::ProbeArrived { raft_id }),
-            // A Docker Engine lacks this call, so its link cannot be tested.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Some(Request::ProbeArrived { raft_id })
-            }
-            Ok(Err(_)) => None,
-            Err(_) => Some(Request::ProbeLost { raft_id }),
-        }
-    }
-
     fn send_snapshot(&self, message: raftpb::Message) {
         let shared = self.shared.clone();
         let addr = self.addr.clone();
@@ -251,12 +209,25 @@ impl PeerTask {
             .set_contact(self.link.raft_id, Contact::Reachable);
     }
 
+    /// Returns the time allowed for each step in opening a connection.
+    ///
+    /// The first attempt is short, so that a frozen peer soon counts as unreachable. Later ones wait
+    /// longer. On a host that thrashes, each round trip can take a second, and starting over after
+    /// two would never succeed. A host that is cut off fails sooner, as it accepts no connection.
+    fn open_timeout(&self) -> Duration {
+        if self.link.failing.load(Ordering::Relaxed) {
+            SEND_TIMEOUT_MAX
+        } else {
+            SEND_TIMEOUT
+        }
+    }
+
     /// Opens a connection. A refusal proves that the process has exited, whereas a timeout may be
     /// load or a partition.
     async fn dial(&mut self, mut attempts: u32) -> Result<Connection, Disconnect> {
         loop {
             attempts -= 1;
-            match tokio::time::timeout(SEND_TIMEOUT, self.connect()).await {
+            match tokio::time::timeout(self.open_timeout(), self.connect()).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) if error.is_refused() || error.not_serving().is_some() => {
                     return Err(Disconnect::Stopped(unavailable(error)));
@@ -287,8 +258,11 @@ impl PeerTask {
         let raft_id = self.link.raft_id;
 
         // The capabilities tell a swarmd, which accepts a stream, from a Docker Engine.
-        let capabilities =
-            with_send_timeout(handshake::fetch_capabilities(connection.channel.clone())).await;
+        let capabilities = with_timeout(
+            self.open_timeout(),
+            handshake::fetch_capabilities(connection.channel.clone()),
+        )
+        .await;
         let result = match capabilities {
             // A manager without raft data reports raft ID 0.
             Ok(Some(capabilities))
@@ -350,7 +324,7 @@ impl PeerTask {
 
         let mut client = PeerClient::new(connection.channel.clone());
         let request = self.link.shared.directory.request(messages);
-        let mut acks = with_send_timeout(client.messages(request))
+        let mut acks = with_timeout(self.open_timeout(), client.messages(request))
             .await?
             .into_inner();
 
@@ -507,7 +481,14 @@ fn timed_out() -> Status {
 pub(super) async fn with_send_timeout<T>(
     future: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    tokio::time::timeout(SEND_TIMEOUT, future)
+    with_timeout(SEND_TIMEOUT, future).await
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    future: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    tokio::time::timeout(limit, future)
         .await
         .unwrap_or_else(|_| Err(timed_out()))
 }

@@ -29,7 +29,7 @@ use crate::raft::membership::start_mode::{
     StartMode,
 };
 use crate::raft::node::{Applied, Node};
-use crate::raft::storage::LogView;
+use crate::raft::storage::{LogStore as _, LogView};
 use crate::raft::transport::admission::{JoinPlan, plan_join};
 use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
@@ -84,6 +84,10 @@ pub(crate) enum Violation {
     ElectedBesideSuccessor(String),
     #[error("{0} forced a new cluster beside another that it reached")]
     ForcedBesideSuccessor(String),
+    #[error("{host} is marked as diverged, but {act}")]
+    MarkedMemberServed { host: String, act: &'static str },
+    #[error("{0} resigned although it was committing")]
+    ResignedWhileCommitting(String),
     #[error("a flag acted twice on {0}")]
     FlagActedTwice(String),
     #[error("the repaired cluster does not converge")]
@@ -105,8 +109,6 @@ struct SimOutbox {
     messages: Arc<Mutex<Vec<raftpb::Message>>>,
     /// The capabilities that each connected peer reported when the connection opened, by raft ID.
     peers: Arc<Mutex<BTreeMap<u64, Arc<Capabilities>>>>,
-    /// The raft IDs of the peers whose links are to be probed.
-    probes: Arc<Mutex<Vec<u64>>>,
     /// Whether the peers report that they are receiving the fragments of a large entry.
     is_sending_fragments: Arc<Mutex<bool>>,
 }
@@ -117,10 +119,6 @@ impl Outbox for SimOutbox {
             self.disk.lock().data.assert_backs(message);
         }
         self.messages.lock().extend(messages);
-    }
-
-    fn probe_link(&mut self, raft_id: u64) {
-        self.probes.lock().push(raft_id);
     }
 
     fn is_receiving(&self, _raft_id: u64) -> bool {
@@ -144,6 +142,9 @@ struct Member {
     /// this itself, so that it notices if `fence` is wrong.
     seconds_beside_successor: u64,
     seconds_without_successor: u64,
+    /// The highest commit index that the member has had as leader, and the step that reached it.
+    leader_commit: u64,
+    leader_commit_step: u64,
 }
 
 /// A manager that is calling `Join`.
@@ -192,8 +193,8 @@ pub(crate) struct Host {
     pub cut_off_from: Option<usize>,
     /// Whether the host answers heartbeats, but stores no entries or snapshots.
     pub is_lagging: bool,
-    /// Whether the host's link loses large messages in both directions, as with a wrong MTU. Those
-    /// are snapshots, and appends with any entry but the empty first one of a term.
+    /// Whether the host's link loses large messages in both directions. Those are
+    /// snapshots, and appends with any entry but the empty first one of a term.
     pub loses_large_messages: bool,
     /// The tick of the next start, which then has the default election timeout in ticks.
     pub tick: Option<Duration>,
@@ -357,6 +358,11 @@ impl Cluster {
         self.hosts[host].disk.lock().data.epoch.id
     }
 
+    /// Returns whether a host has stored the mark of a diverged state.
+    fn is_marked(&self, host: usize) -> bool {
+        self.hosts[host].disk.is_marked_diverged().unwrap()
+    }
+
     fn leader_term(&self, host: usize) -> Option<u64> {
         self.handle(host)?.position()?.leader_term
     }
@@ -471,6 +477,9 @@ impl Cluster {
         let mut disk = self.hosts[host].disk.lock();
         let mut data = std::mem::take(&mut disk.data);
         data.crash(kind);
+
+        // All connections end, but only a kernel that still runs tells the peers that the process
+        // has exited.
         for peer in (0..HOSTS).filter_map(|peer| self.member(peer)) {
             peer.outbox.peers.lock().remove(&data.raft_id);
         }
@@ -481,6 +490,8 @@ impl Cluster {
                 });
             }
         }
+
+        // A fault of the disk outlasts the process, whereas its waiting clients do not.
         *disk = DiskState {
             data,
             fault: disk.fault,
@@ -520,9 +531,19 @@ impl Cluster {
             let (reply, _) = tokio::sync::oneshot::channel();
             return self.request(leader, Request::Transfer { reply });
         }
+
         self.hosts[host].demoted = true;
         let raft_id = self.hosts[host].disk.lock().data.raft_id;
         self.request_conf_change(leader, ChangeKind::Remove, self.raft_member(host, raft_id));
+    }
+
+    /// Makes a leader remove itself, as in a forced demotion.
+    pub(crate) fn remove_leader(&mut self, leader: usize) {
+        let handle = self.handle(leader).unwrap();
+        handle.set_force_demotion(&name(leader), true);
+        let member = self.raft_member(leader, handle.raft_id());
+        self.hosts[leader].demoted = true;
+        self.request_conf_change(leader, ChangeKind::Remove, member);
     }
 
     /// Makes an applied entry unreadable, if the log has one before the applied index.
@@ -645,6 +666,7 @@ impl Cluster {
                 .count(),
             ..LocalLog::default()
         };
+
         start_mode::choose(&StartFacts {
             request,
             data: if data.hard_state.commit == 0 {
@@ -676,9 +698,13 @@ impl Cluster {
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));
             }
             StartMode::Force { .. } => {
+                // The operator would end up with two recovered clusters, although this host could
+                // have known of the first.
                 if !self.reached_successors(host).is_empty() {
                     return Err(Violation::ForcedBesideSuccessor(name(host)));
                 }
+
+                // Commit the whole log, and entries that leave this host as the only member.
                 let data = &mut disk.lock().data;
                 let former_members: Vec<_> = data.members_at_log_end().members().cloned().collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
@@ -686,6 +712,7 @@ impl Cluster {
                     fork_entries(&own_record, &former_members, fork.index, hard_state.term);
                 hard_state.commit = fork.index + entries.len() as u64;
                 data.write(&entries, &hard_state);
+
                 self.last_epoch += 1;
                 self.parent_epochs.insert(self.last_epoch, data.epoch.id);
                 data.epoch = data.epoch.fork(self.last_epoch, &former_members);
@@ -703,6 +730,7 @@ impl Cluster {
                 return Ok(());
             }
         }
+
         self.launch(host)?;
         if *mode == StartMode::Resume {
             // A member that starts gets no time for an election.
@@ -745,12 +773,15 @@ impl Cluster {
         let Some(leader) = leader else {
             return Ok(());
         };
+
         let JoinPlan { raft_id, changes } = self.call_join(host, leader, joiner.raft_id, 0);
         // Try again later if changes remain, or if the response is lost.
         if !changes.is_empty() || self.rng.random_bool(self.loss_probability) {
             self.hosts[host].process = Process::Joining(Joiner { raft_id, ..joiner });
             return Ok(());
         }
+
+        // The host is admitted, and begins with an empty log in the epoch of that leader.
         let epoch = self.member(leader).unwrap().directory.epoch().clone();
         self.discard(host, Discard::Erase)?;
         {
@@ -762,6 +793,8 @@ impl Cluster {
             self.crash(host, Crash::ProcessExit);
             return Ok(());
         }
+
+        // The empty log names no members, so their addresses come from the response.
         self.launch(host)?;
         for peer in self.handle(leader).unwrap().configuration().members() {
             self.member(host)
@@ -805,6 +838,7 @@ impl Cluster {
         if self.disabled == Some(Mechanism::Resignation) {
             config.progress_timeouts = 1e6;
         }
+
         let applied = Applied {
             index: state.applied.index,
             membership: state.membership,
@@ -824,6 +858,7 @@ impl Cluster {
             self.now(),
         )
         .map_err(|error| Violation::Failed(error.to_string()))?;
+
         self.hosts[host].process = Process::Running(Box::new(Member {
             handle: node.handle(),
             node,
@@ -833,6 +868,8 @@ impl Cluster {
             directory: PeerDirectory::new(epoch, raft_id, self.hosts[host].addr.clone()),
             seconds_beside_successor: 0,
             seconds_without_successor: 0,
+            leader_commit: 0,
+            leader_commit_step: 0,
         }));
         Ok(())
     }
@@ -847,13 +884,14 @@ impl Cluster {
         if !has_leader {
             self.probe_peers(host, &hello);
         }
-        if status.is_leader {
-            self.report_health_to(host);
-        }
+        self.report_health_to(host);
         self.update_fence(host, has_leader, 1);
+
         if self.caught_up.contains(&hello.raft_id) {
             self.hosts[host].rejoin_via = None;
         }
+
+        // A member that has moved updates its address by joining again.
         if status
             .members
             .iter()
@@ -872,6 +910,9 @@ impl Cluster {
         let Process::Running(member) = process else {
             return;
         };
+
+        // Decide without the code under test whether the member is left behind. A successor beside
+        // which it has had a leader does not count, because a side that serves goes on serving.
         let raft_id = member.handle.raft_id();
         let mut meetings = successors.iter().map(|epoch| (raft_id, *epoch));
         if has_leader {
@@ -888,6 +929,7 @@ impl Cluster {
             self.left_behind.insert(raft_id);
         }
 
+        // Run the real fence, and undo the part that the test has disabled.
         member.fence.observe(has_leader, &peers);
         let record = member.fence.record();
         let is_enforced = match self.disabled {
@@ -912,6 +954,7 @@ impl Cluster {
                 directory.addresses()
             })
         };
+
         let reported_addrs: Vec<_> = self
             .known_hosts(host)
             .into_iter()
@@ -936,6 +979,7 @@ impl Cluster {
         if self.disabled == Some(Mechanism::Handshake) {
             hello.addr.clear();
         }
+
         let result =
             receiver
                 .directory
@@ -983,6 +1027,7 @@ impl Cluster {
         if is_follower || self.disabled == Some(Mechanism::FirstElectionRule) {
             return;
         }
+
         let mut peers = member.outbox.peers.lock();
         for raft_id in member.handle.configuration().voters() {
             let Some(peer) = self.route_to_running(host, raft_id) else {
@@ -1002,46 +1047,53 @@ impl Cluster {
         }
     }
 
-    /// Tells a leader which voters each of its peers cannot reach, as their acknowledgements would.
-    fn report_health_to(&self, leader: usize) {
-        let member = self.member(leader).unwrap();
+    /// Tells a member of its peers' marks and of the voters that they cannot reach, as their
+    /// acknowledgements would.
+    fn report_health_to(&self, host: usize) {
+        let member = self.member(host).unwrap();
         let members = member.handle.configuration();
         for (raft_id, capabilities) in member.outbox.peers.lock().iter_mut() {
-            let Some(peer) = self.route_to_running(leader, *raft_id) else {
+            let Some(peer) = self.route_to_running(host, *raft_id) else {
                 continue;
             };
-            let unreachable = members
-                .voters()
-                .filter(|id| id != raft_id && self.route_to_running(peer, *id).is_none());
-            Arc::make_mut(capabilities).health = Some(RaftHealth {
-                unreachable_voters: unreachable.collect(),
-                doubtful_links: self.handle(peer).unwrap().status().health.doubtful_links,
+
+            let mut health = RaftHealth {
+                diverged: self.is_marked(peer),
                 ..RaftHealth::default()
-            });
+            };
+            // Only a leader uses this list, which takes long to make.
+            if member.handle.shared.status.lock().leader == Some(member.handle.raft_id()) {
+                let unreachable = members
+                    .voters()
+                    .filter(|id| id != raft_id && self.route_to_running(peer, *id).is_none());
+                health.unreachable_voters = unreachable.collect();
+            }
+            Arc::make_mut(capabilities).health = Some(health);
         }
     }
 
-    /// Begins or ends a time in which a large entry fills the uplink of `host`, so that no probe
-    /// arrives in time.
-    pub(crate) fn set_uplink_busy(&mut self, host: usize, is_busy: bool) {
-        self.hosts[host].loses_large_messages = is_busy;
-        let outbox = &self.member(host).unwrap().outbox;
-        *outbox.is_sending_fragments.lock() = is_busy;
+    /// Runs for `seconds` in which the fragments of a large entry hold up all messages of `leader`.
+    pub(crate) fn send_fragments(&mut self, leader: usize, seconds: u64) -> Result {
+        let member = self.member(leader).unwrap();
+        let raft_id = member.handle.raft_id();
+        let is_sending = member.outbox.is_sending_fragments.clone();
+        *is_sending.lock() = true;
+        self.hosts[leader].partition = 1;
+
+        for _ in 0..seconds {
+            for peer in (0..HOSTS).filter_map(|peer| self.handle(peer)) {
+                peer.report(Request::FragmentArrived { raft_id });
+            }
+            self.run(SECOND)?;
+        }
+
+        *is_sending.lock() = false;
+        self.hosts[leader].partition = 0;
+        Ok(())
     }
 
     fn carries_large_messages(&self, from: usize, to: usize) -> bool {
         !self.hosts[from].loses_large_messages && !self.hosts[to].loses_large_messages
-    }
-
-    fn probe_link(&self, from: usize, raft_id: u64) {
-        let Some(to) = self.route_to_running(from, raft_id) else {
-            return;
-        };
-        if self.carries_large_messages(from, to) {
-            self.request(from, Request::ProbeArrived { raft_id });
-        } else {
-            self.request(from, Request::ProbeLost { raft_id });
-        }
     }
 
     fn send(&mut self, from: usize, mut message: raftpb::Message) {
@@ -1054,6 +1106,8 @@ impl Cluster {
             let is_too_large = is_large && !self.carries_large_messages(from, *to);
             !(is_lost || is_ignored || is_too_large)
         };
+
+        // raft-rs sends a peer nothing more until it learns the outcome of a snapshot.
         let sender = self.member(from).unwrap();
         let Some(to) = self.route(from, message.to()).filter(arrives) else {
             if message.snapshot.is_some() {
@@ -1061,6 +1115,8 @@ impl Cluster {
             }
             return;
         };
+
+        // Like the transport, replace the placeholder of raft-rs with the current state.
         let snapshot = message.snapshot.as_mut().map(|snapshot| {
             let state = self.hosts[from].disk.lock().data.state.clone();
             snapshot.metadata = Some(raftpb::SnapshotMetadata {
@@ -1070,6 +1126,7 @@ impl Cluster {
             });
             state
         });
+
         let hello = sender.directory.hello().clone();
         let delivery_step = self.step + 1 + self.rng.random_range(0..=self.delay_steps_max);
         self.network.entry(delivery_step).or_default().push(Packet {
@@ -1101,6 +1158,7 @@ impl Cluster {
         if !is_accepted {
             return;
         }
+
         if snapshot.is_some() {
             self.log(to, format!("received a snapshot from {}", name(from)));
             self.hosts[to].disk.lock().received_snapshot = snapshot;
@@ -1144,6 +1202,8 @@ impl Cluster {
             return Ok(());
         }
         let now = self.now();
+        let was_marked = self.is_marked(host);
+        let last_before = self.hosts[host].disk.last_index();
         let Process::Running(member) = &mut self.hosts[host].process else {
             return Ok(());
         };
@@ -1155,6 +1215,8 @@ impl Cluster {
             seconds_beside_successor,
             ..
         } = &mut **member;
+
+        // Run one iteration of the raft loop, and then the applier, which may fall behind.
         let batch = handle
             .shared
             .inbox
@@ -1163,6 +1225,9 @@ impl Cluster {
         while !self.rng.random_bool(self.loss_probability)
             && applier.step().unwrap() == ApplyStep::Progressed
         {}
+
+        // A member that was left behind may follow a leader, which lifts its fence. If it wins an
+        // election first, it has founded a second cluster.
         let leader = handle.shared.status.lock().leader;
         if let Some(leader) = leader {
             *seconds_beside_successor = 0;
@@ -1170,15 +1235,18 @@ impl Cluster {
                 return Err(Violation::ElectedBesideSuccessor(name(host)));
             }
         }
+
         let messages = std::mem::take(&mut *outbox.messages.lock());
-        let probes = std::mem::take(&mut *outbox.probes.lock());
-        for raft_id in probes {
-            self.probe_link(host, raft_id);
+        if was_marked {
+            self.check_marked_member(host, last_before, &messages)?;
         }
+        self.check_resignation(host, &messages)?;
         for message in messages {
             self.send(host, message);
         }
         self.check_applied(host)?;
+
+        // React to the end of the member as its manager would.
         match result {
             Ok(_) => {}
             Err(Fatal::RestartRequired) => self.start_member(host, None)?,
@@ -1186,6 +1254,9 @@ impl Cluster {
                 self.log(host, "removed");
                 let is_rolled_back = self.handle(host).unwrap().status().is_rolled_back;
                 self.crash(host, Crash::ProcessExit);
+
+                // Data may be erased only if a quorum is known to hold it. After a rollback, the
+                // group may lack some of it.
                 let raft_id = self.hosts[host].disk.lock().data.raft_id;
                 let is_expendable = self.hosts[host].demoted || !self.caught_up.contains(&raft_id);
                 if is_expendable && !is_rolled_back {
@@ -1209,6 +1280,67 @@ impl Cluster {
 
     // Invariants
 
+    /// Checks that a marked member does nothing that depends on its state. It has just run one
+    /// step and `sent` these messages. Before that step, its log ended at index `last_before`.
+    fn check_marked_member(
+        &self,
+        host: usize,
+        last_before: u64,
+        sent: &[raftpb::Message],
+    ) -> Result {
+        let violation = |act| {
+            Err(Violation::MarkedMemberServed {
+                host: name(host),
+                act,
+            })
+        };
+
+        // The services, reads and writes all wait for this announcement.
+        if self.leader_term(host).is_some() {
+            return violation("announced its leadership");
+        }
+
+        // The receiver would take over the wrong state.
+        if sent.iter().any(|message| message.snapshot.is_some()) {
+            return violation("sent a snapshot");
+        }
+
+        // It may pass on the entries that it had, and add the empty entry that opens its term.
+        let mut entries = sent.iter().flat_map(|message| &message.entries);
+        if entries.any(|entry| entry.index() > last_before && entry.data.is_some()) {
+            return violation("proposed a write or a change of membership");
+        }
+        Ok(())
+    }
+
+    /// Checks that a leader resigns only after 1.5 election timeouts without a commit. The member
+    /// has just run one step and `sent` these messages.
+    fn check_resignation(&mut self, host: usize, sent: &[raftpb::Message]) -> Result {
+        let Process::Running(member) = &mut self.hosts[host].process else {
+            return Ok(());
+        };
+        let status = member.handle.shared.status.lock();
+        if status.leader == Some(status.raft_id) && status.commit > member.leader_commit {
+            member.leader_commit = status.commit;
+            member.leader_commit_step = self.step;
+        }
+
+        // A marked member must resign even if it commits.
+        if status.health.diverged {
+            return Ok(());
+        }
+
+        // A resignation is announced with a pre-vote for an empty log.
+        let has_resigned = sent.iter().any(|message| {
+            message.r#type() == raftpb::MessageType::MsgPreVote && message.index() == 0
+        });
+        let since_commit = STEP * (self.step - member.leader_commit_step) as u32;
+        if has_resigned && since_commit < member.handle.shared.election_timeout * 3 / 2 {
+            return Err(Violation::ResignedWhileCommitting(name(host)));
+        }
+        Ok(())
+    }
+
     /// Records the host's acknowledged writes and whether it has caught up. Checks that members of
     /// one epoch have the same state at each index.
     fn check_applied(&mut self, host: usize) -> Result {
@@ -1222,8 +1354,12 @@ impl Cluster {
             state,
             ..
         } = &disk.data;
+
+        // From now on, the other checks demand that these writes survive.
         self.acked
             .extend(disk.acked.drain(..).map(|write| (write, epoch.id)));
+
+        // A joiner that has applied its own admission is one on which the group may rely.
         if state
             .membership
             .members
@@ -1232,6 +1368,9 @@ impl Cluster {
         {
             self.caught_up.insert(*raft_id);
         }
+
+        // The first member to apply an index sets its hash. Epochs may differ, because a forced
+        // recovery continues from one copy.
         for (index, hash) in disk.hashes.drain(..) {
             if *self.hashes.entry((epoch.id, index)).or_insert(hash) != hash {
                 return Err(Violation::Diverged {
@@ -1247,6 +1386,9 @@ impl Cluster {
     /// unless an operator has discarded a copy of it.
     fn discard(&mut self, host: usize, discard: Discard) -> Result {
         let writes = std::mem::take(&mut self.hosts[host].disk.lock().data).writes();
+
+        // A wipe excuses the loss of a write. So does the eviction of a quarantined copy, since
+        // only the newest are promised.
         let copies = &mut self.hosts[host].quarantine;
         match discard {
             Discard::Wipe => self.discarded_writes.extend(&writes),
@@ -1256,6 +1398,9 @@ impl Cluster {
         while copies.len() > COPIES_MAX {
             self.discarded_writes.extend(copies.remove(0));
         }
+
+        // An operator can still recover a quarantined write. Any other must be in the raft data of
+        // some host.
         let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
         let without_other_copy = copies.fold(
             &writes - &self.discarded_writes,
@@ -1275,6 +1420,8 @@ impl Cluster {
             .iter()
             .flat_map(|peer| self.hosts[*peer].disk.lock().data.writes())
             .collect();
+
+        // A write that was never acknowledged may be lost.
         match writes
             .difference(&stored_writes)
             .find(|write| self.is_acked(**write))
@@ -1288,13 +1435,15 @@ impl Cluster {
     }
 
     fn is_healthy(&self, host: usize) -> bool {
-        !self.hosts[host].is_lagging && !self.hosts[host].loses_large_messages
+        !self.hosts[host].is_lagging
+            && !self.hosts[host].loses_large_messages
+            && !self.is_marked(host)
     }
 
     /// Returns whether the group around `host` should be able to commit. That requires that no
     /// reachable peer has a higher commit index, so that the host's configuration is current, and
     /// that the host can reach a majority of the voters. Voters that never caught up do not count,
-    /// and one that is fenced, lags or loses large messages is as good as down.
+    /// and one that is fenced or marked, lags or loses large messages is as good as down.
     fn has_majority(&self, host: usize) -> bool {
         if !self.is_healthy(host) {
             return false;
@@ -1302,6 +1451,9 @@ impl Cluster {
         let Some(handle) = self.handle(host).filter(|handle| !handle.is_fenced()) else {
             return false;
         };
+
+        // A host that is behind may count voters that were removed. The peer that is ahead is
+        // judged instead.
         let handle_in_epoch = |peer| {
             self.handle(peer)
                 .filter(|_| self.epoch(peer) == self.epoch(host))
@@ -1314,6 +1466,8 @@ impl Cluster {
         {
             return false;
         }
+
+        // A host that has rejoined has another raft ID, and cannot vote for its former one.
         let is_up = |raft_id| {
             raft_id == handle.raft_id()
                 || self
@@ -1322,6 +1476,8 @@ impl Cluster {
                     .and_then(handle_in_epoch)
                     .is_some_and(|peer| peer.raft_id() == raft_id && !peer.is_fenced())
         };
+
+        // A joiner that never caught up must not cost the others their quorum, so it is no excuse.
         let members = handle.configuration();
         let voters = members.voters().filter(|id| self.caught_up.contains(id));
         members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).has_quorum()
@@ -1335,15 +1491,20 @@ impl Cluster {
         for host in &self.hosts {
             host.disk.lock().fault = None;
         }
+
         // Test writes, each with the host that proposed it.
         let mut probes: Vec<(u64, usize)> = Vec::new();
         let mut live_epochs = BTreeSet::new();
         let deadline = self.step + LIVENESS_TIMEOUT;
         loop {
+            // Write on every host, because a deposed leader may not know it yet.
             for leader in 0..HOSTS {
                 probes.extend(self.write(leader).map(|write| (write, leader)));
             }
             self.run(SECOND / 2)?;
+
+            // An acknowledged write proves that its leader is current. That leader must have the
+            // earlier writes of its epoch, but a forced recovery may have given up those of others.
             for (probe, leader) in probes.drain(..).filter(|(probe, _)| self.is_acked(*probe)) {
                 let epoch = self.acked[&probe];
                 let earlier_writes = self
@@ -1359,6 +1520,8 @@ impl Cluster {
                     live_epochs.insert(epoch);
                 }
             }
+
+            // Only an epoch with a healthy majority owes a commit.
             match (0..HOSTS)
                 .find(|host| !live_epochs.contains(&self.epoch(*host)) && self.has_majority(*host))
             {
@@ -1386,6 +1549,7 @@ impl Cluster {
                 Process::Running(member) if member.handle.is_fenced() => "fenced",
                 Process::Running(_) => "leaderless",
             };
+
             let membership = &data.state.membership;
             let describe = |member: &RaftMember| {
                 let is_learner = membership.conf_state.learners.contains(&member.raft_id);
@@ -1397,6 +1561,7 @@ impl Cluster {
             };
             let mut members: Vec<_> = membership.members.iter().map(describe).collect();
             members.sort();
+
             let status = self.handle(host).map(Handle::status).unwrap_or_default();
             let fault = status
                 .storage_error
@@ -1406,6 +1571,7 @@ impl Cluster {
             let quarantined: Vec<_> = copies
                 .map(|writes| format!(" quarantined={}", writes.len()))
                 .collect();
+
             text += &format!(
                 "{} {role:<10} epoch={} writes={} members=[{}]{}{}\n",
                 name(host),

@@ -134,6 +134,21 @@ pub(super) fn check_links(checks: &mut Checks<'_>, status: &StatusResponse) {
     }
 }
 
+pub(super) fn check_disk_speed(checks: &mut Checks<'_>, status: &StatusResponse) {
+    if !status.slow_disk {
+        return;
+    }
+
+    let facts = checks.facts;
+    let name = facts.node_name(&status.node_id);
+    let message = format!(
+        "the disk of manager {name} is slow: each fsync takes seconds, and the slowest took {} ms",
+        status.slowest_recent_fsync_ms
+    );
+    let fix = [ManagerRemedy::RelieveDisk];
+    checks.add(Kind::SlowDisk, Warning, name, message, fix);
+}
+
 pub(super) fn check_elections(checks: &mut Checks<'_>) {
     let facts = checks.facts;
     let counts = facts
@@ -285,14 +300,6 @@ pub(super) fn check_replication(checks: &mut Checks<'_>, member: &MemberStatus) 
         let message = format!("manager {name} responds, but stores no new log entries");
         let fix = [ManagerRemedy::CheckFollower];
         checks.add(Kind::FollowerLag, severity, name, message, fix);
-    }
-
-    if member.reachable && member.lossy_link {
-        let message = format!(
-            "large packets are lost between manager {name} and the others, so it cannot lead"
-        );
-        let fix = [ManagerRemedy::CheckMtu];
-        checks.add(Kind::LossyLink, Warning, name, message, fix);
     }
 
     // A member's tick is 0 until it has been contacted. Versions differ in their default tick, so
