@@ -88,7 +88,10 @@ pub struct MemberView {
 
 impl MemberView {
     /// Returns whether the voters among `members` that meet `condition` form a quorum.
-    pub(crate) fn is_quorum(members: &[MemberView], condition: fn(&MemberView) -> bool) -> bool {
+    pub(crate) fn is_quorum(
+        members: &[MemberView],
+        condition: impl Fn(&MemberView) -> bool,
+    ) -> bool {
         let voters = members.iter().filter(|member| !member.learner);
         QuorumStatus::of(voters.map(condition)).has_quorum()
     }

@@ -126,7 +126,12 @@ impl ElectionTimer {
 
         let tick = self.tick(members, outbox);
         if now >= self.next_tick {
-            self.next_tick = now + tick;
+            // A late tick must not postpone the later ones, or a leader that rarely runs would take
+            // twice as long to notice that it has no quorum. Ticks that were missed are dropped.
+            self.next_tick += tick;
+            if self.next_tick <= now {
+                self.next_tick = now + tick;
+            }
             advance_one_tick(raw);
         } else {
             send_extra_heartbeats(raw, members, outbox, tick);
@@ -437,6 +442,17 @@ mod tests {
                 .poll_if_due(&mut voter.raw, &voter.members, &StoppedPeers, now);
         }
         assert_eq!((now - voter.now).as_secs(), 3);
+    }
+
+    #[test]
+    fn late_polls_do_not_stretch_the_election_timeout() {
+        let mut voter = Voter::new(2);
+        voter.raw.raft.become_follower(1, 1);
+        for _ in 0..14 {
+            voter.now += Duration::from_millis(900);
+            voter.should_campaign();
+        }
+        assert_eq!(voter.raw.raft.leader_id, raft::INVALID_ID);
     }
 
     #[test]

@@ -82,10 +82,27 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Returns whether this manager reaches no quorum of managers.
+    /// Returns whether this manager lacks a link in both directions to a quorum of managers.
+    ///
+    /// A leader whose host thrashes may still send on its old connections, but be too slow to accept
+    /// new ones. The heartbeats of healthy nodes then do not arrive either.
     pub(super) fn is_cut_off(&self) -> bool {
-        let members = self.group.as_ref().and_then(|group| group.members());
-        members.is_some_and(|members| !MemberView::is_quorum(&members, |member| member.reachable))
+        let Some(group) = &self.group else {
+            return false;
+        };
+
+        let is_linked = |member: &MemberView| {
+            let health = member
+                .capabilities
+                .as_ref()
+                .and_then(|peer| peer.health.as_ref());
+            let is_one_way =
+                health.is_some_and(|health| health.unreachable_voters.contains(&group.raft_id()));
+            member.reachable && !is_one_way
+        };
+        group
+            .members()
+            .is_some_and(|members| !MemberView::is_quorum(&members, is_linked))
     }
 }
 

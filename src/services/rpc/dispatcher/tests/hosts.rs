@@ -161,6 +161,30 @@ async fn forced_recovery_waits_for_workers_but_not_for_the_hosts_of_lost_manager
 }
 
 #[tokio::test(start_paused = true)]
+async fn leader_that_its_followers_cannot_reach_marks_no_node_down() {
+    use crate::api::admin::{CapabilitiesResponse, RaftHealth};
+
+    let report = CapabilitiesResponse {
+        health: Some(RaftHealth {
+            unreachable_voters: vec![1],
+            ..RaftHealth::default()
+        }),
+        ..CapabilitiesResponse::default()
+    };
+    let group = FakeGroup::of(&[true; 3]);
+    for follower in &mut group.members.lock().as_mut().unwrap()[1..] {
+        follower.capabilities = Some(report.clone().into());
+    }
+
+    let mut settings = without_rate_limit();
+    settings.group = Some(group);
+    let harness = paired_with(settings, Host::Silent, false).await;
+    let _worker = harness.register("worker").await;
+    tokio::time::sleep(seconds(60)).await;
+    assert_eq!(harness.node_status("worker").0, NodeState::Ready);
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_that_is_cut_off_marks_no_node_down() {
     let group = FakeGroup::of(&[true, false, false]);
     let mut settings = without_rate_limit();
