@@ -12,7 +12,7 @@
 //! raft/db/ACTIVE             number of the active database
 //! raft/db/<n>/               RocksDB database
 //! raft/incoming/             snapshots being received
-//! raft/backup/               checkpoint of a backup in progress
+//! raft/backup/               checkpoints of the backups in progress
 //! raft/plan/                 checkpoint of a plan in progress
 //! worker/                    unused; left by earlier builds and erased with the node
 //! safety/                    markers that outlive the raft data; see `safety`

@@ -467,7 +467,7 @@ mod failpoints {
             log.append(&entries(last + 1..=last + 2, 1), None).unwrap();
         }
         drop(log);
-        assert_entries(&fixture.open(), &entries(1..=13, 1));
+        assert_entries(&fixture.open(), &entries(1..=15, 1));
         scenario.teardown();
     }
 
