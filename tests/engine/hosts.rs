@@ -138,7 +138,7 @@ fn server_that_began_on_loopback_is_told_to_move_its_engine() {
     let mut server = Machine::start(&lan, Setup::Pair);
     server.sh("docker swarm init --advertise-addr 127.0.0.1");
     server.sh("docker swarm init --force-new-cluster --advertise-addr 192.0.2.1");
-    let worker = Machine::start(&lan, Setup::Engine);
+    let mut worker = Machine::start(&lan, Setup::Engine);
     worker.join(&server, "worker");
 
     server.wait_output(
@@ -149,6 +149,8 @@ fn server_that_began_on_loopback_is_told_to_move_its_engine() {
     server.engine.restart();
     server.wait_output("swarmctl doctor | grep address_stale | wc -l", "0");
 
+    // A running worker looks for the manager's Engine only once a minute.
+    worker.engine.restart();
     server.sh("docker network create -d overlay net");
     for role in ["manager", "worker"] {
         let flags = format!("--network net --endpoint-mode dnsrr --constraint node.role=={role}");
