@@ -286,6 +286,7 @@ impl StateMachine for RecordingMachine {
             if let Some(error) = &recording.write_error {
                 return Err(error.clone());
             }
+
             recording.batch_sizes.push(entries.len());
             for entry in entries {
                 assert_eq!(entry.index, recording.applied + 1, "entries out of order");

@@ -84,6 +84,8 @@ fn archive_restores_on_a_new_host() {
     if !engine_available() {
         return;
     }
+
+    // The old host runs a pinned service with a secret, and a database.
     let lan = Lan::new();
     let mut old = start_pair(&lan);
     old.sh("docker swarm init; echo hunter2 | docker secret create password -");
@@ -97,6 +99,7 @@ fn archive_restores_on_a_new_host() {
     old.wait_output("docker service ls | grep -c 1/1", "2");
     old.sh("docker exec $(docker ps -q -f name=^db) sh -c 'echo 42 >/data/rows'");
 
+    // Doctor reports a mirror that cannot be written, until a backup succeeds again.
     let mirror = format!("{}/swarmd-backup", swarm_dir(&old));
     old.wait_output(&format!("rm -r {mirror}; echo >{mirror}"), "");
     old.sh("swarmctl backup create");
@@ -106,6 +109,8 @@ fn archive_restores_on_a_new_host() {
     );
     old.sh(&format!("rm {mirror}; swarmctl backup create"));
     old.wait_output("swarmctl doctor | grep backup_failed | wc -l", "0");
+
+    // Archive Docker's swarm directory, as an operator's job would.
     let archive = old.sh("echo $STATE.tar");
     // A scheduled backup may replace the mirror meanwhile.
     let save = format!(
@@ -114,6 +119,7 @@ fn archive_restores_on_a_new_host() {
     );
     old.wait_output(&save, "1");
 
+    // The new host refuses the archive while the old host runs, and if it is damaged.
     let mut new = start_pair(&lan);
     let unpack = format!("tar -xf {archive} -C {}", swarm_dir(&new));
     new.sh(&unpack);
@@ -127,6 +133,8 @@ fn archive_restores_on_a_new_host() {
         ));
         assert_refused(&new, FORCE, "damaged or incomplete");
     }
+
+    // An intact archive still needs a forced start with a valid address. A dry run gives its age.
     new.sh(&format!("{unpack} ./swarmd-backup"));
     assert_refused(&new, "docker swarm init", "swarmctl cluster recover");
     assert_refused(
@@ -140,6 +148,7 @@ fn archive_restores_on_a_new_host() {
         "{preview}"
     );
 
+    // The new host becomes the same node, and runs the pinned service with its secret.
     assert_contains(&new.sh(FORCE), &id);
     assert_contains(
         &new.sh("swarmctl cluster resume --yes"),

@@ -16,6 +16,8 @@ fn new_server_at_another_address_runs_every_service() {
     if !engine_available() {
         return;
     }
+
+    // The old server has three databases, a service pinned to its node ID, and an overlay.
     let lan = Lan::new();
     let mut old = Machine::start(&lan, Setup::Pair);
     old.sh("docker swarm init --advertise-addr 192.0.2.1 --listen-addr 192.0.2.1");
@@ -38,6 +40,7 @@ fn new_server_at_another_address_runs_every_service() {
     );
     let backup = old.sh(BACK_UP);
 
+    // Copy the volumes and restore the backup. Nothing starts while the old server runs.
     let mut new = Machine::start(&lan, Setup::Pair);
     let old_root = old.sh(DATA_ROOT);
     new.sh(&format!(
@@ -50,6 +53,7 @@ fn new_server_at_another_address_runs_every_service() {
     );
     assert_eq!(new.sh(CONTAINERS), "0");
 
+    // Once that is off, the new server resumes as the same node, with all the data.
     old.power_off();
     let report = "swarmctl cluster resume --dry-run";
     new.wait_output(&format!("{report} | grep 'still runs' | wc -l"), "0");
@@ -63,6 +67,7 @@ fn new_server_at_another_address_runs_every_service() {
     let nodes = new.sh("docker node ls --format '{{.ID}} {{.Hostname}} {{.Availability}}'");
     assert_eq!(nodes, format!("{id} host2 Active"));
 
+    // A worker joins at the new address, and reaches a restored service through the overlay.
     let worker = Machine::start(&lan, Setup::Engine);
     assert_contains(&new.sh("docker swarm join-token worker"), "192.0.2.2:2377");
     worker.join(&new, "worker");

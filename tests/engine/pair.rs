@@ -228,6 +228,7 @@ fn mounted_socket_works_after_a_restart() {
     if !engine_available() {
         return;
     }
+
     // The proxy starts first, so that it does not inherit the listener and keep it open.
     let mut pair = Machine::start(&Lan::new(), Setup::Pair);
     pair.swarmd().kill();
@@ -245,6 +246,8 @@ fn mounted_socket_works_after_a_restart() {
         ),
     ];
     spawn(pair.swarmd());
+
+    // Of two services, only `client` mounts the socket.
     pair.sh("docker swarm init");
     pair.create_service(
         "client",
@@ -256,6 +259,8 @@ fn mounted_socket_works_after_a_restart() {
         ["client", "other"].map(|name| pair.sh(&format!("docker ps -qf name={name}")))
     };
     let before = containers(&pair);
+
+    // Restarts swarmd, waits until the client's socket works, and returns the containers.
     let restart = |pair: &mut Machine| {
         pair.swarmd().kill();
         pair.swarmd().start_and_wait_ready();
@@ -264,6 +269,7 @@ fn mounted_socket_works_after_a_restart() {
         pair.wait_output(list, "2");
         containers(pair)
     };
+
     // An inherited socket keeps its inode, so no container is replaced.
     assert_eq!(restart(&mut pair), before);
 
@@ -276,8 +282,10 @@ fn mounted_socket_works_after_a_restart() {
     std::fs::remove_file(&socket).unwrap();
     pair.swarmd().env.clear();
     let after = restart(&mut pair);
-    assert_ne!(after[0], before[0]);
-    assert_eq!(after[1], before[1]);
+    assert_ne!(after[0], before[0], "the container of `client`");
+    assert_eq!(after[1], before[1], "the container of `other`");
+
+    // A container that belongs to no service is only named in a warning.
     let warning = "container plain mounts a former Docker socket";
     pair.wait_output(
         &format!("docker info 2>&1 | grep -om1 '{warning}'"),

@@ -390,9 +390,12 @@ fn diff_lists_changed_objects() {
     copy(&first, &second);
     let (a, b) = (path_text(&first), path_text(&second));
     let before = read_files(temp.path());
+
+    // Two copies of one directory do not differ.
     let output = swarm_db(&["diff", a, b]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
 
+    // In the second, change a service and a secret, remove a service and add another.
     let mut changed = service(3);
     changed.spec.get_or_insert_default().mode =
         Some(Mode::Replicated(ReplicatedService { replicas: 5 }));
@@ -418,6 +421,8 @@ fn diff_lists_changed_objects() {
             ],
         },
     );
+
+    // The text lists each difference, and then the totals.
     let output = swarm_db(&["diff", a, b]);
     assert_eq!(
         output.status.code(),
@@ -441,6 +446,8 @@ fn diff_lists_changed_objects() {
     ] {
         assert!(lines.contains(&expected), "{expected} in\n{text}");
     }
+
+    // JSON has the values too, but a secret's data only on request.
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
     assert_eq!(output.status.code(), Some(EXIT_DIFFERENT));
     let report: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
@@ -454,6 +461,7 @@ fn diff_lists_changed_objects() {
     assert!(!text.contains(&encoded), "{text}");
     let output = swarm_db(&["diff", b, a, "--format", "json", "--show-secrets"]);
     assert!(stdout(&output).contains(&encoded));
+
     // `diff` did not modify the first directory.
     let first_only = |files: &BTreeMap<PathBuf, Vec<u8>>| -> BTreeMap<PathBuf, Vec<u8>> {
         let mut files = files.clone();
@@ -471,6 +479,7 @@ fn output_names_hosts_images_errors_and_times() {
     let ring = create_manager_with_secret(&old, None);
     copy(&old, &new);
 
+    // Give a service an image, a scale and the time `WRITTEN`.
     let mut web = service(3);
     web.meta
         .get_or_insert_with(Meta::default)
@@ -517,6 +526,7 @@ fn output_names_hosts_images_errors_and_times() {
         },
     );
 
+    // The commands show hostnames, and add the ID only where a hostname is ambiguous.
     let text = |arguments: &[&str]| single_spaced_lines(&stdout(&swarm_db(arguments))).join("\n");
     let dir = path_text(&new);
     let opening = "Cluster cluster1\nHost alpha, node node1\n";
@@ -538,6 +548,7 @@ fn output_names_hosts_images_errors_and_times() {
         "spec.replicated, spec.task, meta.updatedAt",
     );
 
+    // The report on a backup gives the time of the backup instead.
     let backup = text(&["backup", dir, path_text(&backups)]);
     let report = text(&["inspect", &backup]);
     assert!(

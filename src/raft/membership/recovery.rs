@@ -211,6 +211,7 @@ mod tests {
             }
         };
         let entries: Vec<Entry> = changes.iter().zip(1..).map(entry).collect();
+
         let identity = Identity {
             raft_id: 2,
             node_id: "n2".into(),
@@ -218,6 +219,7 @@ mod tests {
             address: "a:1".into(),
             created_unix_s: 0,
         };
+
         let mut log = open(dir);
         log.claim(
             identity,

@@ -473,6 +473,7 @@ mod tests {
         let error = |error: fn(String) -> StartError| Err(error(addr()));
         // Local data, request, responses, the election timeouts for which the start waits, result.
         let table = [
+            // A manager without usable data.
             (Empty,    plain,   peers(&[]),                         0, Ok(StartMode::Join(None))),
             (Empty,    plain,   peers(&[&denies]),                  0, error(StartError::NodeRemoved)),
             (Empty,    plain,   peers(&[&successor, &idle]),        0, Ok(StartMode::Join(None))),
@@ -480,6 +481,7 @@ mod tests {
             (Empty,    flag,    peers(&[]),                         0, Err(StartError::NothingToRecover)),
             (Corrupt,  plain,   peers(&[&live]),                    0, Err(StartError::Corrupt { has_peers: true })),
             (Corrupt,  flag,    peers(&[]),                         0, Err(StartError::Corrupt { has_peers: false })),
+            // An ordinary restart.
             (member,   plain,   peers(&[]),                         0, resume()),
             (member,   plain,   peers(&[&copy]),                    0, error(StartError::Duplicate)),
             (member,   plain,   peers(&[&successor, &idle]),        0, resume()),
@@ -489,6 +491,7 @@ mod tests {
             (member,   plain,   peers(&[&denies, &live]),           0, resume()),
             (member,   plain,   peers(&[&foreign_denies]),          0, resume()),
             (member,   plain,   rival(11, 2),                       0, resume()),
+            // A forced recovery.
             (member,   flag,    peers(&[]),                         2, force(false)),
             (member,   flag,    peers(&[&idle, &stale]),            4, force(false)),
             (member,   flag,    peers(&[&longer]),                  2, error(StartError::Outdated)),
@@ -511,11 +514,13 @@ mod tests {
             (member,   flag,    opaque(OpaquePeer::Locked, &[]),    2, error(StartError::PeerLocked)),
             (member,   flag,    opaque(OpaquePeer::DiskFull, &[]),  2, error(StartError::PeerDiskFull)),
             (member,   flag,    opaque(OpaquePeer::Untrusted, &[]), 2, error(StartError::PeerUntrusted)),
+            // The only member of its group.
             (sole,     command, peers(&[]),                         0, force(false)),
             (sole,     plain,   peers(&[&successor]),               0, resume()),
             (sole,     plain,   peers(&[&grown]),                   0, error(StartError::LeftBehind)),
             (sole,     flag,    peers(&[&grown]),                   2, error(StartError::LeftBehind)),
             (sole,     plain,   peers(&[&live, &longer]),           0, resume()),
+            // A restored backup.
             (restored, plain,   peers(&[]),                         0, Err(StartError::Restored)),
             (restored, flag,    peers(&[]),                         2, force(false)),
             (restored, flag,    peers(&[&live]),                    2, error(StartError::LeftBehind)),
@@ -523,6 +528,8 @@ mod tests {
             (drill,    flag,    peers(&[&live]),                    2, force(true)),
             (drill,    flag,    opaque(OpaquePeer::Locked, &[]),    2, force(true)),
         ];
+
+        // Each start waits for exactly its time, and then gives its result.
         let election_timeout = Duration::from_secs(1);
         for (data, request, responses, wait, expected) in table {
             for timeouts_waited in 0..=wait {
@@ -532,6 +539,7 @@ mod tests {
             }
         }
 
+        // An empty manager that may create a cluster does so, unless it was told to rejoin.
         let responses = &peers(&[&successor, &live]);
         let facts = StartFacts { request: plain, data: Empty, responses, waited: Duration::ZERO, election_timeout, can_bootstrap: true, rejoin_addr: None };
         assert_eq!(choose(&facts), Ok(StartMode::Bootstrap));

@@ -104,6 +104,7 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
     } else {
         random_id
     };
+
     let edit_faults = |change: &dyn Fn(&mut Faults)| change(&mut group.net.faults.lock());
     let wait_out_fault = || std::thread::sleep(FAULT_TICKS * TICK);
     match rng.random_range(0..9) {
@@ -174,6 +175,7 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
             }
         }
     }
+
     group.net.heal();
     std::thread::sleep(rng.random_range(5..30) * TICK);
 }

@@ -95,6 +95,7 @@ fn deliver_messages(
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {}
             Err(crossbeam_channel::RecvTimeoutError::Disconnected) => return,
         }
+
         while in_flight
             .peek()
             .is_some_and(|Reverse((deliver_at, ..))| *deliver_at <= Instant::now())
@@ -245,6 +246,8 @@ impl FaultyGroup {
         for node in self.nodes.values() {
             node.machine.wait_for(&last);
         }
+
+        // Each state machine has applied a prefix of the same history.
         let longest_history = self
             .nodes
             .values()
@@ -259,6 +262,8 @@ impl FaultyGroup {
                 "histories differ"
             );
         }
+
+        // That history has each acknowledged write once.
         let distinct: BTreeSet<&Vec<u8>> = longest_history.iter().map(|(_, data)| data).collect();
         assert_eq!(
             distinct.len(),
@@ -295,12 +300,14 @@ pub(crate) fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
         std::thread::sleep(Duration::from_millis(1));
         return None;
     };
+
     let proposal = Proposal {
         request_id: 1,
         data: data.to_vec(),
         term,
     };
     member.propose(proposal).ok()?;
+
     let deadline = Instant::now() + 50 * TICK;
     while Instant::now() < deadline {
         let applied_index = machine.0.with(|recording| {

@@ -141,6 +141,8 @@ fn group_replicates_and_survives_leader_loss() {
     let group = Group::of_three();
     let (leader, term) = group.wait_for_leader(None);
     let old_leader_id = leader.member.raft_id();
+
+    // The leader's write reaches every member, and the followers accept none.
     leader.write(term, b"first");
     for node in &group.nodes {
         node.machine.wait_for(b"first");
@@ -160,6 +162,7 @@ fn group_replicates_and_survives_leader_loss() {
         });
     }
 
+    // Cut the leader off with a write in flight. The others elect a new one and go on.
     group.network.isolated.lock().insert(old_leader_id);
     leader.propose(term, b"cut off").unwrap();
     let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
@@ -169,6 +172,7 @@ fn group_replicates_and_survives_leader_loss() {
         Err(ProposeError::LostLeadership)
     );
     new_leader.write(new_term, b"second");
+
     // Without a quorum the old leader steps down, and its transaction fails.
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
     leader
@@ -180,6 +184,7 @@ fn group_replicates_and_survives_leader_loss() {
         Err(ProposeError::LostLeadership)
     );
 
+    // The old leader catches up after its return, and no member applies the write that it lost.
     group.network.isolated.lock().clear();
     leader.machine.wait_for(b"second");
     let calls = leader.machine.calls();
@@ -400,6 +405,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     let mut rng = Lcg(2377);
     let mut acked_writes = Vec::new();
     let (_, first_term) = group.wait_for_leader(None);
+
     for round in 0..12 {
         let mut isolated = BTreeSet::new();
         let mut cut_links = BTreeSet::new();
@@ -418,6 +424,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         }
         *group.network.isolated.lock() = isolated;
         *group.network.cut_links.lock() = cut_links;
+
         // Isolation leaves a quorum. Cut links may not, so give up early in those rounds.
         let timeout = match round % 4 {
             1 => 30 * TICK,
@@ -442,6 +449,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
             "no write succeeded despite a quorum"
         );
     }
+
     group.network.isolated.lock().clear();
     group.network.cut_links.lock().clear();
     // Leadership may still move until the group has settled.
@@ -456,6 +464,8 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     for node in &group.nodes {
         node.machine.wait_for(last_write.as_bytes());
     }
+
+    // Every member has applied the same writes in the same order.
     let requests_through_last = |node| {
         let mut all = requests(node);
         let end = all
@@ -468,6 +478,8 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     for node in &group.nodes {
         assert_eq!(requests_through_last(node), order, "apply orders differ");
     }
+
+    // That order has each acknowledged write once, although the leader has changed.
     let distinct: BTreeSet<_> = order.iter().collect();
     assert_eq!(distinct.len(), order.len(), "nothing is applied twice");
     let (_, last_term) = group.wait_for_leader(None);

@@ -92,6 +92,7 @@ impl TestMember {
             recorded_errors.with(|fatal_errors| fatal_errors.push(reason.to_owned()))
         });
         adjust(&mut config);
+
         let applied = machine.0.with(|recording| Applied {
             index: recording.applied,
             membership: recording.membership.clone(),
@@ -106,6 +107,7 @@ impl TestMember {
             |_| {},
         )
         .unwrap();
+
         TestMember {
             member,
             log,

@@ -341,6 +341,8 @@ mod counted {
         (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
         let manager = Arc::new(Manager::start_with(dir.path(), &options, |_| {}));
         manager.wait_until_leader().await;
+
+        // Compact the log every 50 entries.
         let cluster = Cluster {
             id: "cluster".into(),
             spec: Some(ClusterSpec {
@@ -361,6 +363,8 @@ mod counted {
             .store
             .update::<_, StoreError>(|tx| tx.create(cluster));
         created.await.unwrap();
+
+        // One thread keeps reading recent history.
         let should_stop = Arc::new(AtomicBool::new(false));
         let reader = {
             let (manager, should_stop) = (manager.clone(), should_stop.clone());
@@ -385,6 +389,8 @@ mod counted {
                 (successful_reads, compacted_reads)
             })
         };
+
+        // Meanwhile four writers make the log grow.
         let names = (0..scaled(30_000)).map(|number| format!("c{number}"));
         futures::stream::iter(names)
             .for_each_concurrent(4, |name| {
@@ -393,6 +399,8 @@ mod counted {
             })
             .await;
         should_stop.store(true, Ordering::Relaxed);
+
+        // Both sides of the race must have happened.
         let (successful_reads, compacted_reads) = reader.join().unwrap();
         println!("{successful_reads} times read, {compacted_reads} times already compacted");
         assert!(successful_reads > 0);
@@ -528,6 +536,8 @@ mod integration {
                 config.log_bytes_max = scale(config.log_bytes_max);
             });
             manager.wait_until_leader().await;
+
+            // Create the objects.
             let mut batch = manager.store.batch();
             // Incompressible data.
             let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
@@ -548,6 +558,8 @@ mod integration {
                 let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
                 created.await.unwrap();
             }
+
+            // Overwrite them in turn.
             let started = Instant::now();
             for number in 0..scaled(UPDATES) {
                 let mut changed = object(number % OBJECTS);
@@ -561,6 +573,8 @@ mod integration {
             batch.commit().await.unwrap();
             let elapsed = started.elapsed();
             manager.stop().await;
+
+            // Compare the directory with the size of the live objects.
             let live_bytes = OBJECTS as u64 * object(0).encoded_len() as u64;
             let (used_bytes, allowed_bytes) = (
                 bytes_on_disk(dir.path()),

@@ -42,6 +42,7 @@ impl DialBack for FakeDialBack {
         let (host, port) = addr.rsplit_once(':').unwrap();
         let number = host.rsplit_once('.').unwrap().1;
         let mut capabilities = handshake::local_capabilities(&format!("node{number}"), 0, 0, TICK);
+
         let result = match port {
             "1" => Err(tonic::Status::unavailable("connection refused")),
             // A Docker Engine.
@@ -135,6 +136,7 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
     );
     let capabilities = || handshake::local_capabilities("node1", 1, 0, TICK);
     let peer = PeerService::new(capabilities, Some(rpc.clone()), Default::default());
+
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Server::builder()
@@ -146,6 +148,7 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
+
     let channel = Channel::from_shared(format!("http://{address}")).unwrap();
     TestServer {
         node,
@@ -594,6 +597,7 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         assert!(std::time::Instant::now() < deadline, "nothing is applied");
         std::thread::yield_now();
     }
+
     let step = |message| {
         let message = crate::raft::convert::message_from_wire(message);
         node.member.step(message.unwrap());
@@ -602,6 +606,7 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         term: Some(term),
         ..message(kind, from)
     };
+
     // The commit index in a heartbeat never exceeds what the member has acknowledged. This
     // heartbeat therefore reveals that the member has lost the entries up to 1000.
     step(Message {
@@ -609,6 +614,7 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         ..of_term(1, MessageType::MsgHeartbeat, 2)
     });
     step(of_term(1, MessageType::MsgTimeoutNow, 2));
+
     // Returns a closure that lists the `(recipient, term)` of each sent message of one kind.
     let sent_of_kind = |kind: MessageType| {
         move |sent: &mut Vec<Message>| {
@@ -623,10 +629,13 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         .0
         .wait("vote requests", sent_of_kind(MessageType::MsgVote));
     assert_eq!(vote_requests.len(), 2);
+
     // The member ignores the votes that it is granted.
     for (voter, term) in vote_requests {
         step(of_term(term, MessageType::MsgVoteResp, voter));
     }
+
+    // Two vote requests arrive. Only the second has all the entries that the member has lost.
     for last in [999, 1000] {
         step(Message {
             index: Some(last),
@@ -768,7 +777,7 @@ async fn only_the_leader_changes_the_group() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn invalid_membership_requests_are_rejected() {
+async fn only_the_address_of_a_member_is_resolved() {
     let server = serve().await;
     let mut raft = RaftClient::new(server.channel.clone());
     let response = raft
@@ -783,7 +792,11 @@ async fn invalid_membership_requests_are_rejected() {
         (unknown.code(), unknown.message()),
         (Code::NotFound, "member ab not found")
     );
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn join_with_an_unusable_address_is_rejected() {
+    let server = serve().await;
     let mut membership = RaftMembershipClient::new(server.channel.clone());
     // The port selects the outcome of `FakeDialBack`.
     for (addr, is_permanent, code, text) in [
@@ -830,6 +843,14 @@ async fn invalid_membership_requests_are_rejected() {
             is_permanent
         );
     }
+    assert_eq!(server.node.member.configuration().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn join_of_a_copied_or_removed_node_is_rejected() {
+    let server = serve().await;
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
+
     // A second process with the identity of a running member.
     let addr = "10.0.0.1:5".to_owned();
     let mut duplicate_request = tonic::Request::new(JoinRequest { addr });
@@ -842,6 +863,7 @@ async fn invalid_membership_requests_are_rejected() {
         text.starts_with("node node1 runs at 10.0.0.1:2377: a copy"),
         "{text}"
     );
+
     // A removed node is refused even if its certificate is no longer on the revocation list.
     let addr = "10.0.0.2:2377".to_owned();
     let mut removed = tonic::Request::new(JoinRequest { addr });
@@ -851,6 +873,12 @@ async fn invalid_membership_requests_are_rejected() {
     assert!(error.metadata().contains_key(METADATA_NO_RETRY));
     assert!(error.message().contains("it was removed"), "{error}");
     assert_eq!(server.node.member.configuration().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn invalid_leave_is_rejected() {
+    let server = serve().await;
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
 
     let missing = membership
         .leave(LeaveRequest { node: None })
@@ -876,6 +904,13 @@ async fn invalid_membership_requests_are_rejected() {
             .unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Unknown, text));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn stopped_member_rejects_membership_requests() {
+    let server = serve().await;
+    let mut raft = RaftClient::new(server.channel.clone());
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
 
     server.node.member.stop().await.unwrap();
     let message = "raft: node is not yet part of a raft cluster";

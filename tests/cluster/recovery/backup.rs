@@ -138,6 +138,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
+
+    // Take a backup while clients keep writing.
     let load = Load::start(&node).await;
     load.wait_for_writes(200).await;
     let acknowledged_before_backup = load.acknowledged();
@@ -166,6 +168,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
         error.contains("--force-new-cluster") && error.contains("restored"),
         "{error}"
     );
+
+    // A forced start has every write from before the backup, and nothing that was never sent.
     let unforced_flags = restored.flags.clone();
     restored.flags.push("--force-new-cluster".into());
     restored.start_and_wait_ready();
@@ -176,6 +180,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
     );
     assert!(restored_names.is_subset(&attempted));
     assert_eq!(info["objectCounts"]["config"], restored_names.len());
+
+    // It is the same node of the same cluster, but the only member of a new raft group.
     let restored_status = restored.ctl_json(&["cluster", "status"]);
     let members = restored_status["members"].as_array().expect("members");
     assert_eq!(members.len(), 1);
@@ -187,6 +193,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     try_create_config(&mut client, "afterwards")
         .await
         .expect("create a config");
+
     // Restarting, with or without the flag, does not repeat the recovery.
     for flags in [restored.flags.clone(), unforced_flags] {
         restored.kill();
@@ -199,6 +206,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
             members[0]["raftId"]
         );
     }
+
     // The original cluster is unaffected.
     let mut original_client = node.control().await;
     try_create_config(&mut original_client, "here")
@@ -219,6 +227,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
         );
     }
     assert_eq!(original_status["term"], status["term"]);
+
+    // The restored store passes an offline check.
     restored.stop();
     let check = swarm_db(&["verify", "--index", path_text(&restored.state_dir())]);
     assert!(check.status.success(), "{}", output_text(&check));
@@ -294,6 +304,7 @@ async fn full_backup_disk_is_reported_and_harmless() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schedule_creates_encrypts_prunes_and_reports_failures() {
+    // Back up every second into a directory that also has a file of the operator's.
     let mut node = Swarmd::prepare(&[]);
     let backups = node.dir.path().join("backups");
     let passphrase = node.dir.path().join("passphrase");
@@ -317,6 +328,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             .map(|info| info["path"].as_str().expect("path is a string").to_owned())
             .collect()
     };
+
+    // Only two backups are kept, and the operator's file stays.
     let mut all_backups = BTreeSet::new();
     wait_for("four backups", 3 * TIMEOUT, || {
         let current = complete_backups(&node);
@@ -327,6 +340,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         }
     });
     assert!(backups.join("notes.txt").exists());
+
     // After a restart, the next backup is due one interval after the newest existing one.
     node.flags.retain(|flag| flag != "1s");
     let interval = node
@@ -822,6 +836,8 @@ async fn managers_join_cluster_restored_from_follower_backup() {
             _ => Err(status.to_string()),
         }
     });
+
+    // Write a config, and back up the follower once it has that config.
     let mut client = first.control().await;
     try_create_config(&mut client, "before")
         .await
@@ -836,6 +852,8 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         },
     );
     let backup = create_backup(&second, &second.dir.path().join("backups"));
+
+    // The backup starts as a cluster of one.
     let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
     restore(
         backup["path"].as_str().expect("path is a string"),
@@ -849,6 +867,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     );
     let status = restored.ctl_json(&["cluster", "status"]);
     assert_eq!(status["members"].as_array().expect("members").len(), 1);
+
     // Write enough to compact the log, so that the next manager to join receives a snapshot.
     restored.compact_often().await;
     let mut client = restored.control().await;
@@ -858,6 +877,8 @@ async fn managers_join_cluster_restored_from_follower_backup() {
             .await
             .expect("create a config");
     }
+
+    // A new manager joins, and keeps all configs across restarts.
     let (address, token) = (restored.remote(), restored.token("manager"));
     let mut third = Swarmd::start(&["--join-addr", &address, "--join-token", &token]);
     wait_for("two managers again", TIMEOUT, || {
@@ -874,6 +895,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         // `before` and the 40 later configs.
         assert_eq!(config_names(&third).await.len(), 41);
     }
+
     // Stop the follower first, so that nothing commits before the leader stops.
     third.stop();
     restored.kill();
