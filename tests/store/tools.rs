@@ -599,6 +599,7 @@ fn diff_exit_status_survives_closed_pipe() {
         "json",
     ])
     .stdout(Stdio::piped())
+    .stderr(Stdio::null())
     .spawn()
     .expect("swarm-db runs");
     drop(child.stdout.take());
