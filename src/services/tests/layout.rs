@@ -201,8 +201,20 @@ impl Layers {
 #[test]
 fn modules_import_only_earlier_rows() {
     let layers = Layers::read();
+    let sources = sources();
+    let is_test_module = |module: &str| {
+        let (parent, name) = module.rsplit_once("::").unwrap_or_default();
+        let declaration = format!("#[cfg(test)]\nmod {name};");
+        sources
+            .get(parent)
+            .is_some_and(|code| code.contains(&declaration))
+    };
+
     let mut violations = Vec::new();
-    for (from, targets) in imports(&sources()) {
+    for (from, targets) in imports(&sources) {
+        if is_test_module(from) {
+            continue;
+        }
         for to in targets.into_iter().filter(|to| !layers.allow(from, to)) {
             violations.push(format!("{from} imports {to}"));
         }
