@@ -1098,7 +1098,22 @@ impl Backups {
             .to_string()
             .replace(&*checkpoint.to_string_lossy(), &db.path().to_string_lossy());
         db.record_corruption(&cause);
+        self.corruption_error(cause)
+    }
 
+    /// Checks the files of the live database. Blocks.
+    fn verify_database(&self) -> Result<(), BackupError> {
+        let live = self.live()?;
+        let db = live.store.db();
+        match db.verify_manifest().and_then(|()| db.verify_tables()) {
+            Err(error) if error.kind() == FailureKind::Corruption => {
+                Err(self.corruption_error(error.to_string()))
+            }
+            result => Ok(result?),
+        }
+    }
+
+    fn corruption_error(&self, cause: String) -> BackupError {
         BackupError::CorruptSource {
             cause,
             state_dir: shell_word(&self.parts.state_dir.path().to_string_lossy()),
@@ -1137,8 +1152,7 @@ impl Backups {
         // No intact backup is given up for a corrupt database. The disk may have been too full for
         // a checkpoint, so check the files that the checkpoint will have.
         worker.enter_state_dir();
-        self.live()?.store.db().verify_manifest()?;
-        self.live()?.store.db().verify_tables()?;
+        self.verify_database()?;
         worker.enter(directory);
 
         let node_id = &self.parts.node_id;

@@ -57,7 +57,10 @@ pub enum BackupError {
     #[error("the backup was interrupted; its files were removed")]
     Cancelled,
     /// The database of the running manager is corrupt. `state_dir` is quoted for a shell.
-    #[error("{cause}; stop swarmd and run `swarm-db verify {state_dir}`, which names the remedy")]
+    #[error(
+        "{cause}; stop swarmd, run `swarm-db verify {state_dir}`, and follow its advice or, if it \
+         finds no fault, start swarmd again"
+    )]
     CorruptSource { cause: String, state_dir: String },
     #[error("the data keys of the backup cannot be used: {0}")]
     Keys(String),

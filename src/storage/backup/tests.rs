@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::ops::ControlFlow;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
@@ -152,9 +152,10 @@ async fn wiped_records_of_the_live_manifest_fail_the_backup() {
         store.db().flush().unwrap();
         store.db().verify_manifest().unwrap();
 
-        let mut content = fs::read(&manifest).unwrap();
-        content[intact_bytes..].fill(0);
-        fs::write(&manifest, content).unwrap();
+        // Write in place, because a compaction may be appending to the file.
+        let zeros = vec![0; fs::read(&manifest).unwrap().len() - intact_bytes];
+        let file = fs::File::options().write(true).open(&manifest).unwrap();
+        file.write_all_at(&zeros, intact_bytes as u64).unwrap();
         if is_followed_by_writes {
             create_nodes(&store, 1, 2).await;
         }

@@ -34,6 +34,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
@@ -679,8 +680,22 @@ impl Db {
     }
 
     /// Checks that the manifest on the disk leads to the table files in use, without writing
-    /// anything. A concurrent flush or compaction can cause a spurious failure.
+    /// anything.
     pub(crate) fn verify_manifest(&self) -> Result<(), DbError> {
+        const RETRIES: usize = 10;
+        const BACKOFF: Duration = Duration::from_millis(100);
+
+        // A flush or a compaction can change the files in the middle of an attempt.
+        for _ in 0..RETRIES {
+            if self.verify_manifest_once().is_ok() {
+                return Ok(());
+            }
+            std::thread::sleep(BACKOFF);
+        }
+        self.verify_manifest_once()
+    }
+
+    fn verify_manifest_once(&self) -> Result<(), DbError> {
         require_complete_manifest(&self.path)?;
 
         let names = |db: &DB| -> Result<BTreeSet<String>, DbError> {

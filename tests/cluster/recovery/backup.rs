@@ -777,6 +777,35 @@ fn oldest_scheduled_backups_make_room_for_a_new_one() {
 }
 
 #[test]
+fn no_backup_makes_room_for_one_of_a_damaged_database() {
+    let mut node = Swarmd::prepare(&["--backup-interval=0s"]);
+    let Some(disk) = SmallDisk::mount(node.dir.path(), "1g") else {
+        return;
+    };
+    let backups = node.dir.path().join("backups");
+    node.flags
+        .push(format!("--backup-dir={}", backups.display()));
+    node.start_and_wait_ready();
+
+    // Removing any one of these backups would free enough.
+    for _ in 0..3 {
+        let path = PathBuf::from(create_backup(&node, &backups)["path"].as_str().unwrap());
+        std::fs::write(path.join("SCHEDULED"), vec![1; 16 << 20]).unwrap();
+    }
+
+    // With less than its reserve of 256 MiB, the manager does not even take a checkpoint.
+    let database = node.state_dir().join("raft/db/1");
+    let manifest = std::fs::read_to_string(database.join("CURRENT")).unwrap();
+    std::fs::write(database.join(manifest.trim_end()), [0; 100]).unwrap();
+    disk.resize_leaving_free(254 << 20);
+
+    let output = node.ctl_output(&["backup", "create"]);
+    assert_contains(&output_text(&output), "`swarm-db verify ");
+    assert_eq!(std::fs::read_dir(&backups).unwrap().count(), 3);
+    node.kill();
+}
+
+#[test]
 fn damaged_key_file_is_not_backed_up() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");

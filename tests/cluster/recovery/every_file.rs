@@ -368,35 +368,40 @@ const CACHED_FILES: [&str; 5] = [
     "raft/FORMAT",
 ];
 
-/// Damages the newest file of one of [`LIVE_FILES`], and returns its path and former content.
+/// Lists the files below `dir` with their sizes, except those that are removed meanwhile.
+fn list_live_files(dir: &Path) -> Vec<(u64, PathBuf)> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_file() => files.push((metadata.len(), entry.path())),
+            _ => files.extend(list_live_files(&entry.path())),
+        }
+    }
+    files
+}
+
+/// Damages the largest file of one of [`LIVE_FILES`], and returns its path and former content.
 fn damage_live_file(node: &Swarmd, kind: &str, damage: Damage) -> (PathBuf, Vec<u8>) {
     // The ballast only reserves space, and would be slow to read in full.
     fs::write(node.state_dir().join("raft/BALLAST"), "ballast").unwrap();
-    let files = read_files(&node.state_dir());
+    let files = list_live_files(&node.state_dir());
     let is_of = |file: &Path, kind: &str| {
-        file.strip_prefix(node.dir.path())
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .contains(kind)
+        let relative = file.strip_prefix(node.dir.path()).unwrap();
+        relative.to_str().unwrap().contains(kind)
     };
-    for file in files.keys() {
+    for (_, file) in &files {
         assert!(
             LIVE_FILES.iter().any(|kind| is_of(file, kind)),
             "{file:?} is not tested"
         );
     }
 
-    let (file, content) = files
+    let (_, file) = files
         .into_iter()
-        .filter(|(file, _)| is_of(file, kind))
-        .max_by_key(|(file, content)| {
-            (
-                !content.is_empty(),
-                file.extension() == Some("raftlog".as_ref()),
-            )
-        })
+        .filter(|(_, file)| is_of(file, kind))
+        .max()
         .expect(kind);
+    let content = fs::read(&file).unwrap();
     if !content.is_empty() || damage == Damage::Delete {
         damage.apply(&file);
     }
@@ -429,6 +434,11 @@ fn check_live_file(kind: &str, damage: Damage) {
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("node.json"), r#"{"own_addrs": ["192.0.2.1"]}"#).unwrap();
     node.start_and_wait_ready();
+    // A new database does not have this file yet.
+    if kind == "1/OPENED" {
+        node.stop();
+        node.start_and_wait_ready();
+    }
     create_config(&node, "backed-up");
     let intact = back_up(&node);
     let intact_files = read_files(&intact);
@@ -471,7 +481,8 @@ fn check_live_file(kind: &str, damage: Damage) {
     assert_contains(&error, &format!("`swarm-db verify {}`", dir.display()));
     node.stop();
     let verdict = output_text(&swarm_db("verify", &[&dir]));
-    if !verdict.contains("start the manager as usual") {
+    // RocksDB writes a missing manifest again when it closes.
+    if !verdict.contains("no corruption found") && !verdict.contains("start the manager as usual") {
         follow_remedy(&verdict, &dir, &file).unwrap();
         set_flags(&mut node, &[FORCE]);
     }

@@ -182,6 +182,8 @@ pub enum ManagerRemedy {
     InstallPlugin { driver: String },
     #[strum(to_string = "check its backup directory, then run `swarmctl backup create` there")]
     BackUp,
+    #[strum(to_string = "remove that cause, then run `swarmctl backup create` there")]
+    RetryBackup,
     #[strum(to_string = "repair that directory, then run `swarmctl backup create` there")]
     RepairDirectory,
     #[strum(to_string = "free space for its backups, then run `swarmctl backup create` there")]

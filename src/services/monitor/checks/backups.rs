@@ -26,7 +26,8 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
             "the last backup of manager {name} failed: {}",
             backups.error
         );
-        checks.add(Kind::BackupFailed, Warning, name, message, fix.clone());
+        let fix = [ManagerRemedy::RetryBackup];
+        checks.add(Kind::BackupFailed, Warning, name, message, fix);
     }
 
     if let Some(path) = backups.damaged.last() {
