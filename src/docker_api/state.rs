@@ -1,5 +1,7 @@
 //! The state of the local node, which determines the routes that are available.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Weak;
 
 use tonic::transport::Channel;
@@ -22,6 +24,8 @@ pub struct LocalNode {
     pub pairing_error: Option<String>,
     /// The names of the containers that mount a former Docker socket.
     pub stale_mounts: Vec<String>,
+    /// The directories in which this node, although it is no manager, has unencrypted backups.
+    pub left_backups: BTreeSet<PathBuf>,
     /// In-process reads that bypass gRPC. Available only while this node runs a manager.
     pub reader: Weak<DirectReader>,
 }

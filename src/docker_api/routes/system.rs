@@ -149,6 +149,14 @@ impl Fields for Info {
                 let command = pair::stale_mount_command(name);
                 format!("WARNING: container {name} mounts a former Docker socket; run `{command}`")
             }))
+            .chain(self.local.left_backups.iter().map(|directory| {
+                format!(
+                    "WARNING: this node is no manager, but {} has unencrypted backups with the \
+                     cluster's secrets and keys; move or delete them, unless a manager uses that \
+                     directory",
+                    directory.display()
+                )
+            }))
             .chain(
                 (self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS_WARNING.into()),
             )

@@ -13,6 +13,7 @@
 
 mod archive;
 mod launch;
+mod left_backups;
 mod mounts;
 mod pairing;
 mod restored_address;
@@ -280,7 +281,17 @@ impl Daemon {
                 leave::serve(&path, group, security.clone(), self.lifecycle.clone())
             });
 
-            let result = self.run_phases(flag).await;
+            let left_backups = left_backups::report(
+                &self.state_dir,
+                self.config.backups.directory.clone(),
+                self.pairing.as_ref(),
+                &self.status,
+            );
+            let result = tokio::select! {
+                result = self.run_phases(flag) => result,
+                never = left_backups => match never {},
+            };
+
             for server in servers.into_iter().flatten() {
                 server.stop().await;
             }

@@ -22,7 +22,7 @@ mod layout;
 mod schedule;
 mod scrub;
 mod stopped;
-mod unprotected;
+pub(crate) mod unprotected;
 mod unsaved;
 mod workers;
 
@@ -803,8 +803,10 @@ impl Backups {
     /// Keeps the list of unprotected backups current. Never returns. No request waits for this,
     /// because a directory may be on a network file system that has gone away.
     async fn watch_unprotected(&self) {
+        let finder =
+            unprotected::Finder::new(&self.parts.state_dir, self.options().directory.clone());
         loop {
-            let paths = self.find_unprotected().await;
+            let paths = finder.find(&self.parts.cluster_id).await;
             let is_settled = paths.is_empty() && self.unlock_key_fingerprint().is_some();
             let interval = if is_settled {
                 IDLE_RESCAN_INTERVAL
@@ -825,26 +827,6 @@ impl Backups {
                 () = rescan_due => {}
             }
         }
-    }
-
-    /// Returns the paths of the unprotected backups in all known directories that respond.
-    async fn find_unprotected(&self) -> Vec<String> {
-        let dir = self.parts.state_dir.view();
-        let configured = self.options().directory.clone();
-        let directories = blocking(move || unprotected::directories(&dir, configured)).await;
-
-        let mut paths = Vec::new();
-        for directory in directories {
-            let cluster_id = self.parts.cluster_id.clone();
-            let find = move |worker: &Worker| unprotected::find(worker.directory(), &cluster_id);
-            let found = self
-                .workers
-                .run(Job::FindUnprotected, &directory, find)
-                .await;
-            paths.extend(found.unwrap_or_default());
-        }
-        paths.truncate(unprotected::BACKUPS_MAX);
-        paths
     }
 
     /// Keeps the list of damaged backups current or, for [`Job::ScrubMirror`], the verdict on the

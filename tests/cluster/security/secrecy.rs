@@ -1,9 +1,14 @@
-//! Neither a bundle for a bug report nor a crash reveals a secret.
+//! Neither a bundle for a bug report nor a crash reveals a secret, and a demoted manager says where
+//! it still has some.
 
-use crate::harness::members::{start_joiner, status, wait_converged};
+use crate::harness::members::{id_of, start_joiner, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, assert_contains, bounded_command, output_text, stdout, wait_for};
+use crate::harness::{
+    TIMEOUT, assert_contains, bounded_command, eventually, output_text, stdout, wait_for,
+};
+use crate::recovery::mistakes::back_up;
 use std::path::Path;
+use swarm_manager::docker_api::Upstream;
 
 /// Runs a script in the directory of `node`, which comes first in its `PATH`.
 fn sh(node: &Swarmd, script: &str) -> String {
@@ -173,4 +178,40 @@ fn abort_dumps_no_core() {
     let status = node.wait_exit();
     assert_eq!(status.signal(), Some(libc::SIGABRT));
     assert!(!status.core_dumped());
+}
+
+/// Waits until the warnings of `docker info` name `directory`, or no longer do.
+async fn wait_warning(socket: &Path, directory: &str, is_expected: bool) {
+    let api = &Upstream::manager(socket.to_owned());
+    eventually("docker info has the expected warnings", || async move {
+        let info = api.get("/info").await.map_err(|error| error.message)?;
+        let warnings = info["Warnings"].to_string();
+        if warnings.contains(directory) == is_expected {
+            return Ok(());
+        }
+        Err(warnings)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn demoted_manager_keeps_its_unencrypted_backups_and_names_them() {
+    let leader = Swarmd::start(&[]);
+    let socket = leader.dir.path().join("second.sock");
+    let listen = format!("--listen-docker-api={}", socket.display());
+    let mut node = start_joiner(&leader, "manager", &[&listen]);
+    let backup = back_up(&node);
+    let directory = backup.parent().unwrap().to_str().unwrap();
+    wait_warning(&socket, directory, false).await;
+
+    leader.ctl(&["node", "demote", &id_of(&node)]);
+    node.wait_line("has unencrypted backups");
+    wait_warning(&socket, directory, true).await;
+
+    // The warning outlasts a restart, and ends with the backup.
+    node.kill();
+    node.spawn();
+    wait_warning(&socket, directory, true).await;
+    std::fs::remove_dir_all(&backup).expect("the backup is still there");
+    wait_warning(&socket, directory, false).await;
 }
