@@ -245,7 +245,7 @@ async fn plan_warns_of_a_second_writer_but_gives_no_advice_on_affinity() {
 
     let warnings = deploy.finish().await.report.unwrap().warnings;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert_contains(&warnings[0], "service renamed writes to volume data");
+    assert_contains(&warnings[0], "service renamed can write to volume data");
 }
 
 #[tokio::test(flavor = "multi_thread")]
