@@ -118,7 +118,8 @@ fn bundle_explains_stuck_updates_without_their_secrets() {
     sh(
         &node,
         r#"for name in misplaced dependent crashing migrating; do
-            swarmctl service create --name $name --update-monitor 1s --env KEY=needle-env host sleep 1000
+            swarmctl service create --name $name --update-monitor 1s --env KEY=needle-env \
+                --label com.docker.stack.namespace=shop host sleep 1000
         done
         swarmctl service update -d misplaced --constraint-add node.labels.disk==ssd
         swarmctl service update -d dependent --force --label-add swarmmanager.after=database
