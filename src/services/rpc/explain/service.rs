@@ -39,8 +39,8 @@ pub(super) fn explain_updates(
         }
     })?;
     services.sort_by_key(|service| {
-        let started_at = service.update_status().started_at.unwrap_or_default();
-        Reverse(started_at.seconds)
+        let changed_at = service.meta().updated_at.unwrap_or_default();
+        Reverse(changed_at.seconds)
     });
 
     let mut response = ExplainUpdatesResponse {
