@@ -96,11 +96,11 @@ table! {
     /// `swarmctl node drain` wait rather than exceed it.
     pub MAX_UNAVAILABLE_LABEL = "swarmmanager.max-unavailable", [Service], Type::Number, None;
 
-    /// Whether the service has no tasks, as after `swarmctl stack stop`.
+    /// With `true`, the service runs no tasks. `swarmctl stack stop` sets this label.
     pub STOPPED_LABEL = "swarmmanager.stopped",
         [Service], Type::Choice(&["true", "false"]), Some("false");
 
-    /// The limit up to which the restart delay doubles after each failure.
+    /// If set, the restart delay doubles after each failure, up to this limit.
     pub DELAY_MAX_LABEL = "swarmmanager.restart-delay-max", [Service], Type::Duration, None;
 
     /// Whether a task waits for the node that has its local volumes. The cluster's label is the
@@ -154,7 +154,7 @@ table! {
     /// On an old version of a secret or config, its original name.
     pub(super) VERSION_OF_LABEL = "swarmmanager.version-of", [SecretOrConfig], Type::Internal, None;
 
-    /// On an old version that was removed, but that a rollback needs. Clients do not see it.
+    /// Marks a removed version that is kept for a rollback, and hidden from clients.
     pub(super) REMOVED_LABEL = "swarmmanager.removed", [SecretOrConfig], Type::Internal, None;
 }
 

@@ -69,7 +69,7 @@ struct RestoreArgs {
     /// Remove the services that were added to the stack since
     #[arg(long)]
     prune: bool,
-    /// Take the stack out of this backup
+    /// Read the stack from this backup
     #[arg(long, value_name = "BACKUP")]
     from: Option<PathBuf>,
     #[command(flatten)]

@@ -48,7 +48,7 @@ pub enum Command {
     ///
     /// A cluster volume is detached from nodes that are down. With --node, it is also detached from
     /// a node that fails to unmount it. Make sure that the node is off: if it still writes, the
-    /// data gets corrupted. If the driver keeps failing to detach the volume, the retries end.
+    /// data gets corrupted. The command also ends the retries of a detach that keeps failing.
     #[command(after_help = "Example:\n  swarmctl volume release shop_data --node worker-1")]
     Release {
         #[arg(required = true)]

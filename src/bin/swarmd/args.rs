@@ -37,7 +37,7 @@ pub struct Cli {
     #[command(flatten)]
     config: ConfigFlag,
     /// Check the flags, the environment and the configuration file, and exit. `systemctl reload
-    /// swarmd` does so with those of the unit, and then restarts it
+    /// swarmd` runs this check before it restarts swarmd
     #[arg(long)]
     pub check_config: bool,
     #[command(flatten)]
@@ -92,7 +92,7 @@ pub enum Command {
         #[arg(short, long)]
         force: bool,
     },
-    /// Serve the Docker socket of a pair, so that the Engine's routes do not depend on the manager
+    /// Serve the Docker socket, so that commands like `docker ps` work while the manager is down
     #[command(
         after_help = "Example:\n  swarmd proxy --listen /run/docker.sock --engine /run/docker-engine.sock --manager /run/swarmd-docker.sock"
     )]
@@ -241,8 +241,8 @@ pub struct NodeFlags {
     /// Election timeout, in ticks
     #[arg(long, default_value_t = 10)]
     pub election_tick: u32,
-    /// Make this the only manager, as `swarmctl cluster recover` does for a running one. Ignored
-    /// from then on, until a start without the flag
+    /// Make this the only manager, as `swarmctl cluster recover` does for a running one. Acts once:
+    /// to use the flag again, first start without it
     #[arg(long)]
     pub force_new_cluster: bool,
     /// Show what --force-new-cluster would do, without changing anything
@@ -313,7 +313,7 @@ pub struct BackupFlags {
     /// Interval between backups; 0s disables the schedule
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, requires = "backup_dir")]
     pub backup_interval: Duration,
-    /// Keep this many of the newest scheduled backups, and the first backup of this many recent
+    /// Scheduled backups to keep: 7 keeps the newest seven, and the first of each of the last seven
     /// intervals. The others are deleted after a scheduled backup is verified
     #[arg(long, default_value = "7", requires = "backup_dir")]
     pub backup_keep: std::num::NonZeroUsize,

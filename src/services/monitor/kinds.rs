@@ -28,7 +28,8 @@ pub(super) enum Kind {
     /// Critical. A forced recovery has left another manager behind.
     #[strum(serialize = "split_brain")]
     PeerLeftBehind,
-    /// Critical. A consistency check found different data. Lasts until that manager has rejoined.
+    /// Critical. One manager's data differs from that of the others. Lasts until that manager has
+    /// rejoined.
     StateDiverged,
     /// Critical. This manager waits for its unlock key.
     ManagerLocked,
@@ -72,21 +73,21 @@ pub(super) enum Kind {
     /// Warning. A manager cannot bind `listen-metrics` or `listen-ui`, and keeps trying.
     #[strum(serialize = "manager_unhealthy")]
     MonitoringPortTaken,
-    /// Warning, or critical if no write can succeed. A voter responds, but has stored none of the
-    /// entries that it lacks for 30 seconds.
+    /// Warning, or critical if no write can succeed. A manager responds, but is behind the leader
+    /// and has made no progress for 30 seconds.
     FollowerLag,
-    /// Warning, or critical below 256 MiB. Less than 1 GiB is free, with each inode counted as at
-    /// most 1 MiB, or old backups had to make room for the last one.
+    /// Warning, or critical below 256 MiB. A manager has less than 1 GiB or 1,024 inodes free, or
+    /// has deleted old backups early to make room.
     LowDisk,
-    /// Warning. The last attempt, or its `--backup-command`, failed, or a backup has since been
-    /// damaged.
+    /// Warning. The last backup or its `--backup-command` failed, or a stored backup is damaged.
     BackupFailed,
     /// Warning. The newest backup could not be copied to Docker's swarm directory, so
     /// [an archive of that](../backups.md#restore-an-archive-of-dockers-directory) lacks it.
     #[strum(serialize = "backup_failed")]
     BackupNotMirrored,
-    /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes), or the last
-    /// backup predates the root CA or unlock key, or lacks a change that is 30 minutes old.
+    /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes). Also
+    /// reported if the last backup predates the root CA, the unlock key, or a change made 30
+    /// minutes ago.
     BackupStale,
     /// Note. No manager has scheduled backups.
     BackupOff,
@@ -103,7 +104,7 @@ pub(super) enum Kind {
     #[strum(serialize = "certificate_expiring")]
     RootExpiring,
     /// Warning. The last [notification](../monitoring.md#notifications) to a receiver failed, or
-    /// only other managers have a receiver.
+    /// only some managers have notifications configured.
     NotifyFailed,
     /// Critical. A manager's Engine is stopped, lacks its data, cannot join, or knows only a former
     /// port.
@@ -112,7 +113,8 @@ pub(super) enum Kind {
     PluginBypassed,
     /// Warning. A manager lacks the driver of a cluster volume or of a secret.
     PluginMissing,
-    /// Warning. A container on a manager, other than a job's, mounts a former Docker socket.
+    /// Warning. A container on a manager mounts a Docker socket that has since been replaced. Jobs
+    /// are ignored.
     StaleSocket,
     /// Note. Services mount the full Docker socket instead of [`view`](../access.md).
     DockerSocket,
@@ -129,24 +131,26 @@ pub(super) enum Kind {
     /// Critical. The cluster is [paused after a restore](../backups.md#resume-the-cluster), and
     /// replaces no container that fails.
     ClusterPaused,
-    /// Warning. After a restore, a connected node has yet to list its tasks or to stop those that the
-    /// backup lacks, and so starts no task.
+    /// Warning. After a restore, a node starts no task until it has listed its containers and
+    /// stopped those that are not in the backup.
     #[strum(serialize = "node_stuck")]
     PlaceholdersRunning,
     /// Note. A node keeps stopped containers that a restored backup lacked.
     Placeholders,
-    /// Warning. A second host with the identity of a node has called within the last minute.
+    /// Warning. Two hosts have used the same node identity within the last minute.
     NodeCopied,
-    /// Critical. A host that a restore has replaced has used its key within the last minute.
+    /// Critical. After a restore on a new host, the old host has contacted the cluster within the
+    /// last minute.
     OldHostRunning,
     /// Warning, or a note in a cluster of one node. A manager or its Engine advertises an address
-    /// that the host no longer has, or only the Engine still advertises a loopback address.
+    /// that the host no longer has. Or the Engine advertises a loopback address, but its manager
+    /// does not.
     AddressStale,
-    /// Warning. Running tasks share an address, as Docker's manager may leave them.
+    /// Warning. Running tasks share an IP address, which Docker's manager may have assigned twice.
     AddressConflict,
     /// Warning. 90% of a network or of the default address pool is in use.
     AddressesLow,
-    /// Critical, or a warning while its predecessor serves. A task cannot get an address.
+    /// Critical, or a warning while the old task serves. A task cannot get an address.
     SubnetExhausted,
     /// Warning. A task has been pending for 30 s.
     TasksPending,
@@ -161,9 +165,9 @@ pub(super) enum Kind {
     DependencyAwaited,
     /// Warning. The label `swarmmanager.after` names a job, or the dependencies form a cycle.
     DependencyIgnored,
-    /// Critical, or a warning while its predecessor serves or its disruption budget holds. A task
-    /// waits for the node that has its [local volume](../volumes.md#local-volumes), or for the
-    /// volume's [copy after a restore](volumes.md#volumes-on-a-replaced-host).
+    /// Critical, or a warning while the old task serves or the service is within `max-unavailable`.
+    /// A task waits for the node that has its [local volume](../volumes.md#local-volumes), or for
+    /// the volume's [copy after a restore](volumes.md#volumes-on-a-replaced-host).
     VolumeUnavailable,
     /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a
     /// [cluster volume](../volumes.md#cluster-volumes).
@@ -173,12 +177,12 @@ pub(super) enum Kind {
     VolumeFailed,
     /// Warning. A cluster volume from Docker's manager has scope `multi` with sharing `none`.
     VolumeInvalid,
-    /// Critical, or a note if the service has the label `prefer`. A task has moved away from its
-    /// data, and no constraint asked for that.
+    /// Critical, or a note if the service's affinity label is `prefer`. A task has moved away from
+    /// its data, and no constraint asked for that.
     VolumeLeftBehind,
-    /// Warning. A scheduled job is constrained to another node than the data that it mounts, or a
-    /// service reads a volume that is written on another node. If that is intended, give it or the
-    /// writer the volume affinity `none`.
+    /// Warning. A constraint keeps a scheduled job away from its volume's node, or a service reads
+    /// a volume that is written on another node. If that is intended, give either service the
+    /// volume affinity `none`.
     VolumeMissed,
     /// Warning. A stateful service updates or rolls back start-first, so two tasks would write to
     /// its volume. Services with a release command are exempt.
@@ -191,8 +195,8 @@ pub(super) enum Kind {
     /// Note. A service has several replicas with data of their own, and lacks the label
     /// [`swarmmanager.max-unavailable`](../clustered.md).
     BudgetMissing,
-    /// Note. A service has no more replicas than its label `swarmmanager.max-unavailable` allows to
-    /// stop, as when each member of a cluster is a service of its own.
+    /// Note. The label `swarmmanager.max-unavailable` lets all of a service's replicas stop at
+    /// once, as with the value 1 and one replica.
     BudgetIneffective,
     /// Warning. There are stateful services, and one of Docker's managers could become the leader
     /// and start them without their data.
@@ -213,7 +217,7 @@ pub(super) enum Kind {
     UpdateBlocked,
     /// Warning. The last run of a [scheduled job](../stacks.md#scheduled-jobs) failed.
     JobFailed,
-    /// Warning. A scheduled time got no run, and no later run has ended since.
+    /// Warning. A scheduled job missed a run, and no later run has ended.
     JobMissed,
     /// Warning. The clock was set back, and a scheduled job waits so as not to repeat a run.
     JobWaiting,

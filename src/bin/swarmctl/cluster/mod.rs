@@ -54,8 +54,9 @@ pub enum Command {
     Tokens,
     /// Recover from a lost quorum by making this the only manager
     ///
-    /// Writes that only the other managers hold are lost. If several survive, compare their dry
-    /// runs first. After a restore or a salvage, the command also runs `cluster resume`.
+    /// Writes that only the other managers hold are lost. If several managers survive, first
+    /// compare the output of --dry-run on each. After a restore or a salvage, the command also runs
+    /// `cluster resume`.
     Recover(recover::Args),
     /// End the pause after a restore
     ///
@@ -63,9 +64,9 @@ pub enum Command {
     /// that the backup lacks, and starts those that are missing. Deploy your current stack files
     /// first.
     Resume(restore::Args),
-    /// Delete the stopped containers that a restored backup lacked, with their anonymous volumes
+    /// After a restore, delete stopped containers not in the backup, and their anonymous volumes
     RemovePlaceholders(restore::Args),
-    /// List what the previous minor version would not honour, and fail if there is any
+    /// List the features in use that the previous minor version lacks; fail if there are any
     CheckDowngrade,
     /// Fail if the cluster has no quorum without this manager
     #[command(hide = true)]

@@ -37,7 +37,7 @@ pub struct Args {
     /// Check nothing, but send a test notification from this manager
     #[arg(long)]
     notify_test: bool,
-    /// Print no notes, and so nothing on a healthy cluster, as suits cron
+    /// Print only warnings and critical findings, for use in cron
     #[arg(short, long)]
     quiet: bool,
 }

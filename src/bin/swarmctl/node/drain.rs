@@ -35,19 +35,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(clap::Args)]
 pub struct DrainArgs {
     node: String,
-    /// At a terminal, show no plan and stop tasks that cannot move without asking
+    /// Skip the plan and the confirmation, even if tasks that cannot move will stop
     #[arg(short, long)]
     yes: bool,
     /// Wait until the node is empty and other nodes have started the replacements. Implied if a
     /// service on the node has the label swarmmanager.max-unavailable
     #[arg(short, long)]
     wait: bool,
-    /// Stop each replica only once its replacement runs, whatever the service's update order, unless
-    /// it has a volume of its own. Fails if a replica cannot move. Implies --wait
+    /// Stop each replica only once its replacement runs, whatever the service's update order. A
+    /// replica with its own volume still stops first. Fails if a replica cannot move. Implies
+    /// --wait
     #[arg(long)]
     start_first: bool,
-    /// Drain the node even if that exceeds a label swarmmanager.max-unavailable, if a replica needs a
-    /// node that is down or still drained, or if one cannot move with --start-first
+    /// Drain despite these obstacles: a swarmmanager.max-unavailable limit, a replica that needs a
+    /// down or drained node, or a replica that cannot move with --start-first
     #[arg(long)]
     force: bool,
     /// Give up waiting after this time; a drain that has begun goes on

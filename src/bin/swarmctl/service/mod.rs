@@ -66,7 +66,7 @@ For --credential-spec and --isolation, use the docker CLI.")]
     /// Start a run of a job now
     ///
     /// This is the same as `docker service update --force`. A scheduled job keeps its schedule, and
-    /// refuses while a run is in progress.
+    /// cannot be started while it is already running.
     #[command(after_help = "Example:\n  swarmctl service run shop_backup")]
     Run {
         service: String,
