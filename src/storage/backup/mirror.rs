@@ -13,7 +13,7 @@
 //! over the directory must not write to the live database. All functions block.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Write as _};
+use std::io::{BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::cipher::{CHUNK_BYTES, Passphrase};
@@ -103,38 +103,35 @@ pub(crate) fn update(
 ///
 /// A failure is only logged, because it must not keep a node from leaving or being demoted.
 pub(crate) fn remove(dir: &StateDir) {
-    if let Err(error) = try_remove(dir) {
-        tracing::warn!(%error, "cannot remove the backup in Docker's swarm directory");
-    }
+    // Docker's disk may hang, so use a thread that can be left behind.
+    let (done, result) = std::sync::mpsc::sync_channel(1);
+    let dir = dir.view();
+    let thread = std::thread::Builder::new().name("mirror".into());
+    let spawned = thread.spawn(move || drop(done.send(try_remove(&dir))));
+
+    let error = match spawned.map(|_| result.recv_timeout(STALL_TIMEOUT)) {
+        Ok(Ok(Ok(()))) => return,
+        Ok(Ok(Err(error))) => error.to_string(),
+        Ok(Err(_)) => "the directory does not respond".to_owned(),
+        Err(error) => format!("cannot start a thread: {error}"),
+    };
+    tracing::warn!(
+        error,
+        "cannot remove the backup in Docker's swarm directory"
+    );
 }
 
-fn try_remove(dir: &StateDir) -> Result<(), BackupError> {
+/// Removes the mirror, and then the record of its place. Has no time limit.
+pub(super) fn try_remove(dir: &StateDir) -> Result<(), BackupError> {
     let Some(swarm_dir) = swarm_dir(dir)? else {
         return Ok(());
     };
-
-    // Docker's disk may hang, so use a thread that can be left behind.
-    let (done, result) = std::sync::mpsc::sync_channel(1);
-    let path = swarm_dir.clone();
-    let thread = std::thread::Builder::new().name("mirror".into());
-    let spawned = thread.spawn(move || drop(done.send(remove_from(&path))));
-    let removed = spawned.and_then(|_| {
-        result
-            .recv_timeout(STALL_TIMEOUT)
-            .map_err(|_| io::ErrorKind::TimedOut.into())
-    });
-    removed.map_err(BackupError::io("write to", &swarm_dir))??;
-
-    Ok(Marker::BackupMirror.clear(dir)?)
-}
-
-fn remove_from(swarm_dir: &Path) -> Result<(), BackupError> {
     let directory = swarm_dir.join(DIRECTORY);
     if directory.is_dir() {
         files::remove_directory(&directory).map_err(BackupError::io("remove", &directory))?;
-        state_dir::sync_dir(swarm_dir)?;
+        state_dir::sync_dir(&swarm_dir)?;
     }
-    Ok(())
+    Ok(Marker::BackupMirror.clear(dir)?)
 }
 
 /// Durably copies the backup at `from`, and reads the copy back. That reveals both a failed write

@@ -923,6 +923,6 @@ async fn mirror_is_written_and_removed_durably() {
     // A demoted manager must not keep the cluster's keys.
     let dir = StateDir::open(temp.path().join("state")).unwrap();
     mirror::set_swarm_dir(&dir, &swarm).unwrap();
-    assert_syncs(&["swarm", "safety"], || mirror::remove(&dir));
+    assert_syncs(&["swarm", "safety"], || mirror::try_remove(&dir)).unwrap();
     assert_eq!(fs::read_dir(&swarm).unwrap().count(), 0);
 }
