@@ -1,6 +1,7 @@
-//! Detection of a wedged applier, which has entries to apply but makes no progress, and of a
-//! stalled raft thread, which hangs in a write.
+//! Detection of a wedged applier, which has entries to apply but makes no progress, of a stalled
+//! raft thread, which hangs in a write, and of a starved process, which hardly gets to run.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// The delay before a local fault causes another leadership transfer. The next leader may have the
@@ -12,6 +13,41 @@ pub(crate) const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 pub(super) const POLLS_PER_ELECTION_TIMEOUT: u32 = 5;
 /// Consecutive polls in one iteration after which a leader resigns even without a successor.
 const POLLS_PER_ITERATION_MAX: u32 = 3 * POLLS_PER_ELECTION_TIMEOUT;
+
+/// The delay after which a wakeup counts as late. A busy processor causes far shorter ones.
+const LATE_WAKEUP: Duration = Duration::from_millis(500);
+/// The late wakeups in a row that show starvation. A single pause, however long, causes only one.
+const LATE_WAKEUPS_MAX: u32 = 3;
+
+/// A detector for a process that runs only in short bursts, as on a host that thrashes.
+///
+/// A burst is enough to send heartbeats, so the followers would keep such a leader. But their calls
+/// and the heartbeats of the nodes time out. Only the raft thread's sleep is measured, so that
+/// neither a slow disk nor a heavy load counts.
+#[derive(Default)]
+pub(super) struct StarvationDetector {
+    late_wakeups: u32,
+}
+
+impl StarvationDetector {
+    /// Records a sleep that was to last until `deadline` at most.
+    pub(crate) fn observe_sleep(&mut self, sleep: Range<Instant>, deadline: Instant) {
+        // A sleep says nothing if an input ended it early, or if work was already due.
+        if deadline <= sleep.start || sleep.end < deadline {
+            return;
+        }
+
+        if sleep.end - deadline >= LATE_WAKEUP {
+            self.late_wakeups = self.late_wakeups.saturating_add(1);
+        } else {
+            self.late_wakeups = 0;
+        }
+    }
+
+    pub(crate) fn is_starved(&self) -> bool {
+        self.late_wakeups >= LATE_WAKEUPS_MAX
+    }
+}
 
 /// A detector for a raft thread that hangs in a write.
 ///
@@ -102,6 +138,29 @@ impl ApplyWatchdog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn process_is_starved_only_while_it_keeps_waking_late() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut detector = StarvationDetector::default();
+        let mut is_starved_after = |slept_millis| {
+            detector.observe_sleep(start..at(slept_millis), at(100));
+            detector.is_starved()
+        };
+
+        // Long pauses with a timely wakeup between them are only stalls.
+        for slept_millis in [8000, 101, 8000, 101, 8000, 101] {
+            assert!(!is_starved_after(slept_millis));
+        }
+
+        // Within a burst, messages end some sleeps early.
+        for slept_millis in [980, 1, 980, 1] {
+            assert!(!is_starved_after(slept_millis));
+        }
+        assert!(is_starved_after(980));
+        assert!(!is_starved_after(101));
+    }
 
     #[test]
     fn applier_is_wedged_only_with_pending_work_and_no_progress() {

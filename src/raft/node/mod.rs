@@ -38,7 +38,7 @@ use super::membership::{Members, Voter};
 use super::metrics::{LEADER_CHANGES, LOG_WRITE_LATENCY};
 use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
-use super::watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
+use super::watchdog::{ApplyWatchdog, StarvationDetector, TRANSFER_BACKOFF};
 use crate::api::admin::RaftHealth;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
@@ -126,9 +126,10 @@ pub(super) struct Node<L: LogStore> {
     compactor: Compactor,
     disk_space: DiskSpace,
     corruption_check: CorruptionCheck,
-    /// The term and time of the last leader transfer for a disk fault.
+    /// The term and time of the last leader transfer for a disk fault or starvation.
     last_fault_transfer: Option<(u64, Instant)>,
     watchdog: ApplyWatchdog,
+    starvation: StarvationDetector,
     slow_disk_log: LogRateLimiter,
     recent: Recent,
     pending: Option<PendingReady>,
@@ -188,6 +189,7 @@ impl<L: LogStore> Node<L> {
             compactor: Compactor::new(truncated, applied.retention, config.log_bytes_max, now),
             disk_space: DiskSpace::new(config.state_dir.clone(), config.reserve_bytes, now),
             watchdog: ApplyWatchdog::new(config.wedge_timeout, applied.index, now),
+            starvation: StarvationDetector::default(),
             slow_disk_log: LogRateLimiter::default(),
             recent: Recent::new(now),
             corruption_check: config.corruption.clone(),
@@ -305,6 +307,7 @@ impl<L: LogStore> Node<L> {
         if let Some(elapsed) = since_last_poll {
             self.poll_replication(elapsed);
             self.poll_resignation(now);
+            self.transfer_if_starved(now);
         }
 
         // Queue everything that adds to the log, so that a single fsync covers it.
@@ -453,6 +456,30 @@ impl<L: LogStore> Node<L> {
         }
 
         self.resignation.record(raft, now);
+        self.step_down();
+    }
+
+    /// Makes a leader whose process hardly runs pass its leadership on.
+    fn transfer_if_starved(&mut self, now: Instant) {
+        // All managers may be starved, for example if they share a hypervisor.
+        let is_backing_off = self
+            .last_fault_transfer
+            .is_some_and(|(_, time)| now < time + TRANSFER_BACKOFF);
+        if !self.starvation.is_starved() || is_backing_off {
+            return;
+        }
+        let Ok(target) = self.transferee() else {
+            return;
+        };
+
+        // An ordinary transfer waits for the target's responses. They may never arrive, because
+        // this process is too slow to accept a connection.
+        tracing::warn!(
+            to = format!("{target:x}"),
+            "process gets too little CPU time; transferring leadership"
+        );
+        self.last_fault_transfer = Some((self.raw.raft.term, now));
+        self.raw.raft.send_timeout_now(target);
         self.step_down();
     }
 

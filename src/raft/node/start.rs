@@ -96,8 +96,13 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
 fn run_node<L: LogStore>(node: &mut Node<L>) -> Result<(), Fatal> {
     let inbox = node.handle().shared.inbox.clone();
     loop {
-        let batch = inbox.wait(node.wake_on(), node.deadline(Instant::now()));
-        if node.step(batch, Instant::now())? == Step::Stopped {
+        let slept_at = Instant::now();
+        let deadline = node.deadline(slept_at);
+        let batch = inbox.wait(node.wake_on(), deadline);
+        let now = Instant::now();
+        node.starvation.observe_sleep(slept_at..now, deadline);
+
+        if node.step(batch, now)? == Step::Stopped {
             return Ok(());
         }
     }

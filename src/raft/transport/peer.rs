@@ -209,25 +209,12 @@ impl PeerTask {
             .set_contact(self.link.raft_id, Contact::Reachable);
     }
 
-    /// Returns the time allowed for each step in opening a connection.
-    ///
-    /// The first attempt is short, so that a frozen peer soon counts as unreachable. Later ones wait
-    /// longer. On a host that thrashes, each round trip can take a second, and starting over after
-    /// two would never succeed. A host that is cut off fails sooner, as it accepts no connection.
-    fn open_timeout(&self) -> Duration {
-        if self.link.failing.load(Ordering::Relaxed) {
-            SEND_TIMEOUT_MAX
-        } else {
-            SEND_TIMEOUT
-        }
-    }
-
     /// Opens a connection. A refusal proves that the process has exited, whereas a timeout may be
     /// load or a partition.
     async fn dial(&mut self, mut attempts: u32) -> Result<Connection, Disconnect> {
         loop {
             attempts -= 1;
-            match tokio::time::timeout(self.open_timeout(), self.connect()).await {
+            match tokio::time::timeout(SEND_TIMEOUT, self.connect()).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) if error.is_refused() || error.not_serving().is_some() => {
                     return Err(Disconnect::Stopped(unavailable(error)));
@@ -258,11 +245,8 @@ impl PeerTask {
         let raft_id = self.link.raft_id;
 
         // The capabilities tell a swarmd, which accepts a stream, from a Docker Engine.
-        let capabilities = with_timeout(
-            self.open_timeout(),
-            handshake::fetch_capabilities(connection.channel.clone()),
-        )
-        .await;
+        let capabilities =
+            with_send_timeout(handshake::fetch_capabilities(connection.channel.clone())).await;
         let result = match capabilities {
             // A manager without raft data reports raft ID 0.
             Ok(Some(capabilities))
@@ -324,7 +308,7 @@ impl PeerTask {
 
         let mut client = PeerClient::new(connection.channel.clone());
         let request = self.link.shared.directory.request(messages);
-        let mut acks = with_timeout(self.open_timeout(), client.messages(request))
+        let mut acks = with_send_timeout(client.messages(request))
             .await?
             .into_inner();
 
@@ -481,14 +465,7 @@ fn timed_out() -> Status {
 pub(super) async fn with_send_timeout<T>(
     future: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    with_timeout(SEND_TIMEOUT, future).await
-}
-
-async fn with_timeout<T>(
-    limit: Duration,
-    future: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
-    tokio::time::timeout(limit, future)
+    tokio::time::timeout(SEND_TIMEOUT, future)
         .await
         .unwrap_or_else(|_| Err(timed_out()))
 }

@@ -9,7 +9,8 @@ use swarm_manager::api::types::{CreateConfigRequest, GetConfigRequest};
 use crate::harness::group::Group;
 use crate::harness::lan::Lan;
 use crate::harness::members::{
-    config_spec, create_config, id_of, start_joiner, status, wait_compacted, wait_converged,
+    config_spec, create_config, id_of, leader_of, start_joiner, status, wait_compacted,
+    wait_converged,
 };
 use crate::harness::network::Link;
 use crate::harness::process::Process;
@@ -240,9 +241,10 @@ mod slow {
         };
         tokio::select! {
             () = thrash => {}
-            () = assert_writes_go_on(&nodes[1], Duration::from_secs(90)) => {}
+            () = assert_writes_go_on(&nodes[1], Duration::from_secs(60)) => {}
         }
         nodes[0].thaw();
+        assert_ne!(leader_of(&nodes), 0);
 
         for node in &mut nodes {
             for line in node.read_log() {
