@@ -402,6 +402,15 @@ mod tests {
     }
 
     #[test]
+    fn each_failed_election_doubles_the_time_for_the_next() {
+        let mut voter = Voter::new(1);
+        for millis in [1000, 2000, 4000, 8000, 8000] {
+            voter.raw.raft.become_candidate();
+            assert!((millis..=millis * 3 / 2).contains(&voter.millis_until_campaign()));
+        }
+    }
+
+    #[test]
     fn one_of_two_crossing_pre_votes_is_withdrawn() {
         let roles = [(2, 3), (3, 2)].map(|(raft_id, rival)| {
             let mut voter = Voter::new(raft_id);

@@ -331,7 +331,7 @@ mod counted {
 
     #[test]
     fn rolled_back_disk_loses_no_write_while_the_other_hosts_run() {
-        for seed in 0..seed_count(SEEDS / 4, SEEDS) {
+        for seed in 0..seed_count(SEEDS, SEEDS) {
             assert_eq!(roll_back_one_disk(seed, None), Ok(()), "seed {seed}");
         }
     }
