@@ -633,6 +633,9 @@ impl Daemon {
         if let Ok(addr) = launch.check_advertise_addr() {
             launch.settings.record_advertised(addr.ip());
         }
+
+        // The node will trust the file, so compare with that, and not with an earlier node's memory.
+        dir.settings().load();
         launch.settings.save(&dir)?;
 
         let identity = cancel.run_until_cancelled(checked_identity(&config, &dir, recovery));

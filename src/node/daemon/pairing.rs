@@ -1207,6 +1207,38 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn pairing_passes_no_damage_of_the_settings_on_to_backups() {
+        use crate::storage::dir::cached::Repairs;
+        use crate::storage::dir::quarantine::erase_node;
+
+        for damage in ["rm", "truncate -s 9", "sed -i s/192.0/193.0/"] {
+            let host = Host::new();
+            let dir = &host.pairing.state_dir;
+            let settings = Settings {
+                advertise_addr: Some("192.0.2.1".into()),
+                ..Settings::default()
+            };
+            settings.save(dir).unwrap();
+            host.pair().await;
+            let intact = fs::read(dir.node_json()).unwrap();
+
+            host.sh(&format!("{damage} ../swarmd/node.json"));
+            host.pair().await;
+            let mut repairs = Repairs::default();
+            assert_eq!(
+                dir.settings().repair(&mut repairs),
+                Some(intact),
+                "{damage}"
+            );
+            assert!(repairs.repaired.contains(&dir.node_json()), "{damage}");
+
+            // The settings do not outlast the node.
+            erase_node(dir).unwrap();
+            assert_eq!(Settings::load(dir).unwrap().advertise_addr, None);
+        }
+    }
+
+    #[tokio::test]
     async fn daemon_id_decides_until_the_mark_can_be_written() {
         let mut host = Host::new();
         host.sh("mkdir swarmd-pair");

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
-use crate::storage::dir::files;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 
@@ -53,10 +52,12 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Returns the saved settings. A running node has them in memory, because it would otherwise save
+    /// the damage of the file with its next change, and pass that on to every backup.
     pub(crate) fn load(dir: &StateDir) -> anyhow::Result<Settings> {
         let path = dir.node_json();
         let context = || format!("cannot read {}", path.display());
-        match files::if_exists(std::fs::read(&path)).with_context(context)? {
+        match dir.settings().read().with_context(context)? {
             Some(content) => serde_json::from_slice(&content).with_context(|| {
                 format!(
                     "{} (copy it from a backup; it can be deleted if flags give the addresses)",
@@ -67,7 +68,7 @@ impl Settings {
         }
     }
 
-    /// Replaces the file atomically, unless it already holds these settings.
+    /// Replaces the file atomically, unless these settings are already saved.
     pub(crate) fn save(&self, dir: &StateDir) -> anyhow::Result<()> {
         if Settings::load(dir).is_ok_and(|saved| saved == *self) {
             return Ok(());

@@ -46,6 +46,15 @@ impl CachedFile {
         *cached = fs::read(&self.path).ok();
     }
 
+    /// Returns the content in memory or, without any, that on the disk. `None` means no file.
+    pub(crate) fn read(&self) -> io::Result<Option<Vec<u8>>> {
+        let cached = self.content.lock().clone();
+        match cached {
+            Some(content) => Ok(Some(content)),
+            None => files::if_exists(fs::read(&self.path)),
+        }
+    }
+
     /// Replaces the file atomically and durably, unless it already has this content.
     pub(crate) fn write(&self, content: Vec<u8>) -> io::Result<()> {
         let mut cached = self.content.lock();

@@ -171,6 +171,10 @@ pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
         erase(&path)?;
     }
 
+    // Drop the copies in memory too.
+    dir.settings().load();
+    dir.manager_list().load();
+
     Marker::JoinPending.clear(dir)?;
     Marker::Aborted.clear(dir)?;
     Marker::BackupCommand.clear(dir)?;
