@@ -1,6 +1,7 @@
 //! The backup passphrase. It comes from a file or the environment, because command lines are
 //! visible to every process on the host.
 
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -58,7 +59,7 @@ impl PassphraseArgs {
         if self.passphrase_file.is_some() {
             return Err(self.refusal(path));
         }
-        if is_in_env() {
+        if env_value().is_some() {
             eprintln!(
                 "warning: ignoring ${PASSPHRASE_ENV}: {} is not a backup, so no passphrase protects it",
                 path.display()
@@ -73,7 +74,7 @@ impl PassphraseArgs {
         if self.passphrase_file.is_some() {
             steps.push("omit --passphrase-file".to_owned());
         }
-        if is_in_env() {
+        if env_value().is_some() {
             steps.push(format!("run `unset {PASSPHRASE_ENV}`"));
         }
 
@@ -87,13 +88,14 @@ impl PassphraseArgs {
     }
 }
 
-fn is_in_env() -> bool {
-    std::env::var_os(PASSPHRASE_ENV).is_some_and(|value| !value.is_empty())
+/// Returns the value of [`PASSPHRASE_ENV`]. An empty variable counts as unset.
+fn env_value() -> Option<OsString> {
+    std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty())
 }
 
 /// Reads the passphrase from the environment, if it is set.
 fn from_env() -> anyhow::Result<Option<Passphrase>> {
-    let Some(value) = std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty()) else {
+    let Some(value) = env_value() else {
         return Ok(None);
     };
     let bytes = Zeroizing::new(value.into_vec());

@@ -48,14 +48,8 @@ impl Source {
             return Source::unseal(Backup::open(path, passphrase)?, keys);
         }
 
-        let open = || -> anyhow::Result<Inspection> {
-            let dir = StateDir::open_to_read(path)?;
-            let ring = NodeKey::read(&dir, keys)?.ring()?;
-            Ok(Inspection::open(dir, &ring, &RaftStoreOptions::default())?)
-        };
-        let inspection = open();
-
         // If a damaged backup does not open, these checks tell best which file is to blame.
+        let inspection = open_inspection(path, keys);
         if inspection.is_err() && is_backup(path) {
             check_without_key(&Backup::open(path, None)?)?;
         }
@@ -133,13 +127,18 @@ impl Source {
             restore::check_position(backup, applied)?;
         }
 
-        let needed = backup.manifest.files.iter().filter(|file| file.is_needed());
         Ok(PartSummary {
             part: Part::BackupFiles,
-            verified: needed.count() as u64,
+            verified: backup.manifest.needed_files().count() as u64,
             bytes: backup.header.bytes,
         })
     }
+}
+
+fn open_inspection(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Inspection> {
+    let dir = StateDir::open_to_read(path)?;
+    let ring = NodeKey::read(&dir, keys)?.ring()?;
+    Ok(Inspection::open(dir, &ring, &RaftStoreOptions::default())?)
 }
 
 /// Runs those checks of a backup that need no unlock key.

@@ -42,11 +42,13 @@ pub(super) fn response(inner: Body, method: &MethodAuth, check: Recheck) -> Body
     }
 
     // Agents have thousands of streams, and their sessions end with their nodes, so they get no timer.
-    let mut idle_timer = None;
-    if !method.allows(Some(Role::Worker)) {
-        let timer = idle_timer.insert(tokio::time::interval(IDLE_INTERVAL));
+    let idle_timer = if method.allows(Some(Role::Worker)) {
+        None
+    } else {
+        let mut timer = tokio::time::interval(IDLE_INTERVAL);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    }
+        Some(timer)
+    };
     Body::new(ResponseBody {
         inner,
         check,

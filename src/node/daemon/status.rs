@@ -172,10 +172,10 @@ impl StatusTask<'_> {
     fn publish_pairing(&self, error: Option<&anyhow::Error>, bypassed_plugins: &[String]) {
         let known = error.and_then(|error| error.downcast_ref::<PairError>());
         let error = error.filter(|_| !matches!(known, Some(PairError::Unconfirmed(_))));
-        let advice = known
-            .and_then(PairError::advice)
-            .map(|advice| format!("; {advice}"));
-        let warning = error.map(|error| format!("{error:#}{}", advice.unwrap_or_default()));
+        let warning = error.map(|error| match known.and_then(PairError::advice) {
+            Some(advice) => format!("{error:#}; {advice}"),
+            None => format!("{error:#}"),
+        });
         self.update_silently(|status| status.pairing_error = warning);
 
         if let Some(running) = self.node.manager() {

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 
 use crate::agent::remotes::Remote;
 use crate::identity::keys::key_file::key_matches_certificate;
@@ -48,28 +48,23 @@ pub(super) fn find_damage(
     key: Option<&NodeKey>,
 ) -> Vec<(&'static str, anyhow::Error)> {
     let format = check_format_text(content(files, paths::FORMAT).ok());
+    let settings = check_json::<Settings>(files, paths::SETTINGS);
+    let manager_list = check_json::<Vec<Remote>>(files, paths::MANAGER_LIST);
     let mut results = vec![
-        (
-            paths::FORMAT,
-            format.map_err(|error| anyhow::anyhow!("{error}")),
-        ),
-        (
-            paths::SETTINGS,
-            check_json::<Settings>(files, paths::SETTINGS),
-        ),
-        (
-            paths::MANAGER_LIST,
-            check_json::<Vec<Remote>>(files, paths::MANAGER_LIST),
-        ),
+        (paths::FORMAT, format.map_err(|error| anyhow!("{error}"))),
+        (paths::SETTINGS, settings),
+        (paths::MANAGER_LIST, manager_list),
         (paths::KEY, check_key(files, key)),
     ];
-    results.push(match parse_roots(files) {
-        Ok(roots) => (
-            paths::CERTIFICATE,
-            check_certificate(files, &roots, header, key),
-        ),
-        Err(error) => (paths::ROOT, Err(error)),
-    });
+
+    // The node certificate can be checked only against usable roots.
+    match parse_roots(files) {
+        Ok(roots) => {
+            let certificate = check_certificate(files, &roots, header, key);
+            results.push((paths::CERTIFICATE, certificate));
+        }
+        Err(error) => results.push((paths::ROOT, Err(error))),
+    }
 
     results
         .into_iter()
@@ -137,13 +132,13 @@ fn check_certificate(
         .with_context(|| format!("does not match {}", paths::ROOT))?;
 
     let subject = chain.leaf().node_subject()?;
-    ensure!(
-        header
-            .is_none_or(|header| header.node_id == subject.node_id
-                && header.cluster_id == subject.organization),
-        "belongs to another node, {} of cluster {}",
-        subject.node_id,
-        subject.organization
-    );
+    if let Some(header) = header {
+        ensure!(
+            header.node_id == subject.node_id && header.cluster_id == subject.organization,
+            "belongs to another node, {} of cluster {}",
+            subject.node_id,
+            subject.organization
+        );
+    }
     Ok(())
 }

@@ -103,8 +103,14 @@ impl Manifest {
         all.filter_map(|address| address.parse().ok()).collect()
     }
 
+    /// Returns the number of objects in all tables. The sum saturates, because the manifest may
+    /// have been edited.
+    pub fn object_count(&self) -> u64 {
+        self.objects.values().copied().fold(0, u64::saturating_add)
+    }
+
     /// Iterates over the files that a restore needs, each with its index in `files`.
-    pub(super) fn needed_files(&self) -> impl Iterator<Item = (usize, &FileEntry)> {
+    pub(crate) fn needed_files(&self) -> impl Iterator<Item = (usize, &FileEntry)> {
         self.files
             .iter()
             .enumerate()

@@ -11,6 +11,7 @@ use super::files::{Content, RESERVE_BYTES, Writer, require_allowed, require_rese
 use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
 use super::mirror;
 use super::name::BackupName;
+use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::Backup;
 use super::retention::PartialLock;
@@ -96,7 +97,7 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
         }
     }
 
-    for name in ["node.json", "state.json", "raft/FORMAT"] {
+    for name in [paths::SETTINGS, paths::MANAGER_LIST, paths::FORMAT] {
         small_files.extend(read_small_file(state_dir, name.to_owned())?);
     }
     small_files.sort_by(|a, b| a.path.cmp(&b.path));
@@ -254,6 +255,8 @@ fn write_files(
             .map_err(BackupError::io("stat", file))?
             .len();
     }
+
+    // Announce this step first, so that the observer blames a hang on the destination.
     let mut meter = ProgressMeter::new(observe, Step::Writing, total);
     meter.advance(0)?;
     require_space(plan, partial, total)?;

@@ -71,11 +71,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir: &Path) -> String {
     let header = &backup.header;
     let manifest = &backup.manifest;
-    let objects: u64 = manifest
-        .objects
-        .values()
-        .copied()
-        .fold(0, u64::saturating_add);
+    let objects = manifest.object_count();
     let mut text = format!(
         "restored {objects} objects of cluster {} as of entry {} into {}\n",
         header.cluster_id,

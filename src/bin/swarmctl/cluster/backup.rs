@@ -210,12 +210,7 @@ fn check(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<String> {
     };
     warn_if_ca_passphrase_missing(&backup.manifest);
 
-    let objects = backup
-        .manifest
-        .objects
-        .values()
-        .copied()
-        .fold(0, u64::saturating_add);
+    let objects = backup.manifest.object_count();
     let report = format!(
         "verified: index {}, {objects} objects, {} files, {} bytes\n",
         backup.header.applied,

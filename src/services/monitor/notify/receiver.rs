@@ -41,7 +41,7 @@ impl Receivers {
         }
         if let Some(script) = command {
             ensure!(!script.trim().is_empty(), "--notify-command is empty");
-            receivers.push(Box::new(Script(script.to_owned(), StartLock::default())));
+            receivers.push(Box::new(Script { text: script.to_owned(), starting: StartLock::default() }));
         }
         Ok(Receivers(receivers))
     }
@@ -110,14 +110,17 @@ impl Receiver for Webhook {
 }
 
 /// A shell command.
-struct Script(String, StartLock);
+struct Script {
+    text: String,
+    starting: StartLock,
+}
 
 impl Script {
     async fn run(&self, message: &str) -> anyhow::Result<()> {
-        let mut command = spawn::shell(&self.0);
+        let mut command = spawn::shell(&self.text);
         command.stdin(Stdio::piped());
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut shell = ProcessGroup::spawn(command, &self.1).await?;
+        let mut shell = ProcessGroup::spawn(command, &self.starting).await?;
 
         if let Some(mut input) = shell.0.stdin.take() {
             // A command need not read its input, so only its exit status counts.
