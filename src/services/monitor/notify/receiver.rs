@@ -41,7 +41,10 @@ impl Receivers {
         }
         if let Some(script) = command {
             ensure!(!script.trim().is_empty(), "--notify-command is empty");
-            receivers.push(Box::new(Script { text: script.to_owned(), starting: StartLock::default() }));
+            receivers.push(Box::new(Script {
+                text: script.to_owned(),
+                starting: StartLock::default(),
+            }));
         }
         Ok(Receivers(receivers))
     }
