@@ -177,13 +177,15 @@ fn has_lost_node(task: &Task, facts: &Facts) -> bool {
     facts.was_lost(&task.node_id, facts.created(task))
 }
 
-/// Returns true if the managers could not learn of an attempt's success in time: they gave up its
-/// node, its host rebooted before it had reported, or its deadline passed.
+/// Returns true if the managers could not learn of an attempt's success in time: they gave up or
+/// drained its node, its host rebooted before it had reported, or its deadline passed.
 fn is_result_lost(attempt: &Task, facts: &Facts) -> bool {
     let stored = facts.slot_of(attempt).iter().find(|it| it.id == attempt.id);
     let stored = stored.expect("the task is known");
     let is_reported = stored.status().state() == TaskState::Complete;
     match reason_of(stored) {
+        // A drain, like the deadline, stops an attempt whose result the managers have not acted on.
+        // The command may succeed before the stop reaches its host.
         Some(("deadline" | "node-drained", _)) => true,
         Some(("node-down" | "node-removed", _)) => has_lost_node(stored, facts),
         _ => !is_reported && (was_interrupted(stored) || has_lost_node(stored, facts)),

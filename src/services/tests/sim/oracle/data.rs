@@ -77,6 +77,8 @@ impl Data {
             }
 
             // A task that is older than the claim was placed before that row existed.
+            // Releasing a volume or replacing a node can justify a move. `leaves_needlessly` does
+            // not follow those acts, so it applies only until the first of them.
             let owner = Owner::of(task, &mount);
             if let Some(claim) = self.claims.get(&owner)
                 && mount.is_writable

@@ -41,6 +41,8 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
     }
 
     // A newer spec that has run may have changed the data, which the older one could then misread.
+    // In other slots, only another image counts: a higher version alone may come from scaling,
+    // which runs no new code.
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
         !is_held

@@ -262,6 +262,8 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         }
 
         // With start-first, the old task keeps the port until its successor runs, as on Docker.
+        // A fallback successor only moves the replica with its earlier spec. It is not part of the
+        // update that gives up the port, so the old task does not stop early for it.
         let has_successor = facts.slot_of(task).iter().any(|new| {
             let link = Succession::of(new).filter(|it| it.order != Order::StartFirst);
             is_wanted(new)
@@ -281,6 +283,8 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
 
         // The stop still waits for a disruption budget. A held spec neither gives up a port nor
         // takes one, because its service keeps the old endpoint.
+        // Only open nodes are judged: on a drained one, the old task can stay while its successor
+        // has no node, so that the drain can still move the replica with its old spec.
         if has_successor
             && !super::budgets::may_defer(task, facts, hosts)
             && !is_held(service)

@@ -96,6 +96,8 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     let mut credentials = revisions
         .iter()
         .map(|it| credential(it.service.spec().task()));
+    // A revision without a credential has none to replace the task's, so the task may keep the one
+    // with which it was created.
     if !credentials.any(|it| it.is_empty() || it == credential(task.spec())) {
         let detail = format!("{} has an old credential", task_name(task));
         trace.violate(Rule::HoldsItsFiles, detail);

@@ -136,8 +136,11 @@ impl Order {
     fn wait_max(&self, task: &Task, service: &Service, facts: &Facts) -> Option<Duration> {
         let is_first = !self.started.contains(&facts.life(task).slot);
         match service.update_status().state() {
+            // Waiting causes no outage here, so it has no limit.
             _ if is_first || task.job_iteration.is_some() => None,
+            // The start order never delays a rollback (docs/reference/stacks.md, "Start order").
             UpdateState::RollbackStarted | UpdateState::RollbackPaused => Some(Duration::ZERO),
+            // A web server without its cache may be better than none.
             _ => Some(RESTART_WAIT),
         }
     }

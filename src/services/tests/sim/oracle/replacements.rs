@@ -282,7 +282,8 @@ fn must_outlast(old: &Task, new: &Task, facts: &Facts) -> bool {
         && (is_last || revisions.all(Revision::always_starts_first))
 }
 
-/// Returns true if `new` lacks a writable mount of the task.
+/// Returns true if `new` lacks a writable mount of the task, which another service may then be
+/// given. A cluster volume does not count, because the scheduler limits its writers.
 pub(super) fn loses_mount(task: &Task, new: &TaskSpec) -> bool {
     let mut mounts = task.spec().container().mounts.iter();
     mounts.any(|it| {

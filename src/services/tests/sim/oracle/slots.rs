@@ -319,6 +319,9 @@ fn survey_scale(service: &Service, facts: &Facts, backlog: &mut Backlog) {
 /// the task is from a former revision, or if the hold began during a stop, as for an offline
 /// migration.
 fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
+    // A task from before the previous spec, as on a node that was down for several deploys, may
+    // have code for a former schema. The version alone does not show that, since scaling raises it
+    // too.
     let version = task.spec_version.unwrap_or_default().index;
     let is_former = version < service.previous_spec_version.unwrap_or_default().index
         && task.spec != service.previous_spec().task;
@@ -353,6 +356,8 @@ fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
         let is_suspended =
             TaskFacts::is_suspended(task) && last.is_some_and(|it| TaskFacts::is_suspended(it));
 
+        // An orphan can stay beyond the limit: if its node is restored, it may still be writing to
+        // a mount, and its replacement must wait for it.
         if has_ended(task)
             && facts.life(task).ended_at < trimmed_at
             && task.desired_state == TaskState::Shutdown as i32
@@ -361,9 +366,13 @@ fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
         {
             let count = counts.entry(&facts.life(task).slot).or_default();
             *count += 1;
-            // A new leader counts the restart attempts from the stored tasks, so those stay too.
+
+            // A new leader counts the restart attempts from the stored tasks, so the first run and
+            // each restart stay. The check tolerates one task more than the limit.
             let attempts = task.spec().restart().max_attempts;
-            if *count > facts.history_limit.max(attempts + 1) + 1 {
+            let runs_max = attempts + 1;
+            let limit = facts.history_limit.max(runs_max);
+            if *count > limit + 1 {
                 let text = format!("{} keeps too many tasks", service_name(task));
                 backlog.add(Rule::CleansUp, PROMPTLY, text);
             }
