@@ -313,6 +313,18 @@ mod tests {
     }
 
     #[test]
+    fn protect_rejects_a_malformed_key_only_if_a_passphrase_is_set() {
+        let malformed: &[u8] = b"garbage";
+        let unchanged = with_passphrases("", "").protect(malformed).unwrap();
+        assert_eq!(unchanged.as_slice(), malformed);
+
+        for (current, previous) in [("a", ""), ("", "a")] {
+            let result = with_passphrases(current, previous).protect(malformed);
+            assert_eq!(result, Err(CaKeyError::NotPem), "{current:?}, {previous:?}");
+        }
+    }
+
+    #[test]
     fn protect_handles_every_passphrase_combination() {
         let plain = pem_of(&key().to_traditional().unwrap());
         let encrypted_with = |passphrase: &str| {
@@ -323,32 +335,31 @@ mod tests {
         };
         let (a, b) = (encrypted_with("a"), encrypted_with("b"));
 
-        // Columns: current passphrase, previous passphrase, stored key, and the passphrase that
-        // encrypts the result. "" means no passphrase. `Ok("garbage")` means that the input, which
-        // is not a key, is returned unchanged.
-        type Row<'a> = (&'a str, &'a str, &'a [u8], Result<&'a str, CaKeyError>);
-        let rows: [Row; 13] = [
-            ("", "", &plain, Ok("")),
-            ("", "", &a, Ok("a")),
-            ("", "", b"garbage", Ok("garbage")),
-            ("a", "", b"garbage", Err(CaKeyError::NotPem)),
-            ("", "a", b"garbage", Err(CaKeyError::NotPem)),
-            ("a", "", &plain, Ok("a")),
-            ("a", "b", &plain, Ok("a")),
-            ("", "a", &plain, Ok("")),
-            ("a", "b", &a, Ok("a")),
-            ("b", "a", &a, Ok("b")),
-            ("", "a", &a, Ok("")),
-            ("c", "a", &b, Err(CaKeyError::Locked)),
-            ("", "a", &b, Err(CaKeyError::Locked)),
+        // Columns: name, current passphrase, previous passphrase, stored key, and the passphrase
+        // that encrypts the result.
+        type Outcome<'a> = Result<&'a str, CaKeyError>;
+        type Row<'a> = (&'a str, &'a str, &'a str, &'a [u8], Outcome<'a>);
+        const UNSET: &str = "";
+        let locked = || Err(CaKeyError::Locked);
+        let rows: [Row; 10] = [
+            ("no passphrases, plain key", UNSET, UNSET, &plain, Ok(UNSET)),
+            ("no passphrases, encrypted key", UNSET, UNSET, &a, Ok("a")),
+            ("encrypt", "a", UNSET, &plain, Ok("a")),
+            ("encrypt during a rotation", "a", "b", &plain, Ok("a")),
+            ("already decrypted", UNSET, "a", &plain, Ok(UNSET)),
+            ("already rotated", "a", "b", &a, Ok("a")),
+            ("rotate", "b", "a", &a, Ok("b")),
+            ("decrypt", UNSET, "a", &a, Ok(UNSET)),
+            ("rotate with wrong passphrases", "c", "a", &b, locked()),
+            ("decrypt with a wrong passphrase", UNSET, "a", &b, locked()),
         ];
 
-        for (row, (current, previous, stored, expected)) in rows.into_iter().enumerate() {
+        for (row, current, previous, stored, expected) in rows {
             let result = with_passphrases(current, previous).protect(stored);
             let result_passphrase = match expected {
                 Ok(result_passphrase) => result_passphrase,
                 Err(error) => {
-                    assert_eq!(result, Err(error), "row {row}");
+                    assert_eq!(result, Err(error), "{row}");
                     continue;
                 }
             };
@@ -356,42 +367,39 @@ mod tests {
 
             // The stored bytes change only if their protection does.
             let protection_changed = match (current, previous) {
-                ("", "") => false,
+                (UNSET, UNSET) => false,
                 _ => {
-                    with_passphrases(result_passphrase, "")
+                    with_passphrases(result_passphrase, UNSET)
                         .protection(stored)
                         .unwrap()
-                        != with_passphrases(result_passphrase, "")
+                        != with_passphrases(result_passphrase, UNSET)
                             .protection(&result)
                             .unwrap()
                 }
             };
-            assert_eq!(protection_changed, result.as_slice() != stored, "row {row}");
-            if result_passphrase == "garbage" {
-                continue;
-            }
+            assert_eq!(protection_changed, result.as_slice() != stored, "{row}");
 
             // The expected passphrase opens the result, which is still the same key.
             let expected = match result_passphrase {
-                "" => Protection::Plain,
+                UNSET => Protection::Plain,
                 _ => Protection::Current,
             };
             assert_eq!(
-                with_passphrases(result_passphrase, "").protection(&result),
+                with_passphrases(result_passphrase, UNSET).protection(&result),
                 Ok(expected),
-                "row {row}"
+                "{row}"
             );
-            let opened = with_passphrases(result_passphrase, "")
+            let opened = with_passphrases(result_passphrase, UNSET)
                 .open(&result)
                 .unwrap();
-            assert_eq!(public_key_of(&opened), public_key_of(&plain), "row {row}");
+            assert_eq!(public_key_of(&opened), public_key_of(&plain), "{row}");
 
             // Other passphrases can read it only if it is not encrypted.
             let with_wrong_passphrases = with_passphrases("x", "y").protection(&result).unwrap();
             assert_eq!(
                 with_wrong_passphrases == Protection::Plain,
                 result_passphrase.is_empty(),
-                "row {row}"
+                "{row}"
             );
         }
     }

@@ -175,15 +175,14 @@ fn newest_wal_name(database: &Path) -> std::ffi::OsString {
     files.iter().max().unwrap().file_name().unwrap().to_owned()
 }
 
-/// Versions before 0.7 flushed the families separately.
-#[test]
-fn families_agree_or_open_fails_after_a_partial_flush() {
-    let temp = tempfile::tempdir().unwrap();
-    let (path, options) = (temp.path().join("db"), DbOptions::default());
+/// Creates a database of 30 batches in `dir`, and returns its path. The families are flushed
+/// separately, as versions before 0.7 did.
+fn create_partly_flushed(dir: &Path) -> std::path::PathBuf {
+    let (path, options) = (dir.join("db"), DbOptions::default());
     let mut db = Db::create(&path, &ring(), &options).unwrap();
 
     // Reopen RocksDB with the options of those versions. It must be closed first.
-    db.db = DB::open_default(temp.path().join("placeholder")).unwrap();
+    db.db = DB::open_default(dir.join("placeholder")).unwrap();
     let mut old_options = database_options(&options);
     old_options.set_atomic_flush(false);
     old_options.set_track_and_verify_wals_in_manifest(true);
@@ -203,25 +202,34 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
         }
     }
     drop(db);
+    path
+}
+
+/// Opens a copy of a database in which the file `changed` has other content, or is missing.
+/// Returns the number of batches, and asserts that all families agree.
+fn open_damaged(changed: &Path, content: Option<&[u8]>) -> Result<usize, FailureKind> {
+    let scratch = tempfile::tempdir().unwrap();
+    let copy = scratch.path().join("db");
+    std::fs::create_dir(&copy).unwrap();
+    for file in &files::children(changed.parent().unwrap()).unwrap() {
+        let target = copy.join(file.file_name().unwrap());
+        if file != changed {
+            std::fs::copy(file, target).unwrap();
+        } else if let Some(content) = content {
+            std::fs::write(target, content).unwrap();
+        }
+    }
+
+    let db = Db::open(&copy, &ring(), &DbOptions::default());
+    db.map(count_batches).map_err(|error| error.kind())
+}
+
+#[test]
+fn only_the_newest_wal_may_be_damaged_after_a_partial_flush() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = create_partly_flushed(temp.path());
     let mut files = files::children(&path).unwrap();
     files.sort();
-
-    // Opens a copy in which `changed` has other content, or is missing.
-    let open_with = |changed: &Path, content: Option<&[u8]>| {
-        let scratch = tempfile::tempdir().unwrap();
-        let copy = scratch.path().join("db");
-        std::fs::create_dir(&copy).unwrap();
-        for file in &files {
-            let target = copy.join(file.file_name().unwrap());
-            if file != changed {
-                std::fs::copy(file, target).unwrap();
-            } else if let Some(content) = content {
-                std::fs::write(target, content).unwrap();
-            }
-        }
-        let db = Db::open(&copy, &ring(), &options);
-        db.map(count_batches).map_err(|error| error.kind())
-    };
 
     // Delete each WAL file, cut it in half, and flip a bit in it.
     let wals = Vec::from_iter(
@@ -235,8 +243,8 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
         let mut content = std::fs::read(wal).unwrap();
         let middle = content.len() / 2;
         content[middle] ^= 1;
-        let outcomes =
-            [None, Some(&content[..middle]), Some(&content)].map(|content| open_with(wal, content));
+        let outcomes = [None, Some(&content[..middle]), Some(&content)]
+            .map(|content| open_damaged(wal, content));
         if *wal == wals[2] {
             // Only the newest file is unsynced, and so can be affected by a power loss. Without it
             // 20 batches remain, and with its first half 25.
@@ -245,17 +253,26 @@ fn families_agree_or_open_fails_after_a_partial_flush() {
             assert_eq!(outcomes, [Err(FailureKind::Corruption); 3]);
         }
     }
+}
+
+#[test]
+fn truncated_manifest_keeps_all_batches_or_none_after_a_partial_flush() {
+    const ALL_BATCHES: usize = 30;
+    const NO_BATCHES: usize = 0;
+    let temp = tempfile::tempdir().unwrap();
+    let path = create_partly_flushed(temp.path());
 
     // Cut the manifest at every 20th byte.
     let current = std::fs::read_to_string(path.join("CURRENT")).unwrap();
     let manifest = path.join(current.trim_end());
     let content = std::fs::read(&manifest).unwrap();
     for length in (0..content.len()).step_by(20) {
-        let outcome = open_with(&manifest, Some(&content[..length]));
-        // Without the first flush, the WAL has a gap and is dropped. The raft log then either has
-        // all entries, or shows that the database is too old.
+        let outcome = open_damaged(&manifest, Some(&content[..length]));
+        // If the manifest still lists the first flush, the WAL supplies the other batches. If not,
+        // the WAL has a gap and is dropped. An empty database is safe: the raft log either has all
+        // entries, or shows that the database is too old. So is a refusal to open.
         assert!(
-            matches!(outcome, Ok(0 | 30) | Err(_)),
+            matches!(outcome, Ok(NO_BATCHES | ALL_BATCHES) | Err(_)),
             "{length}: {outcome:?}"
         );
     }

@@ -115,7 +115,8 @@ async fn deleted_objects_use_no_space() {
         }
         batch.commit().await.unwrap();
         // Most of the 80 objects are cached, so the check for an empty cache below is meaningful.
-        assert!(store.cached_objects().0 >= 60);
+        let (cached_count, _) = store.cached_objects();
+        assert!(cached_count >= 60);
 
         // Delete them all.
         let removed = store.update::<_, StoreError>(|tx| {
@@ -131,7 +132,9 @@ async fn deleted_objects_use_no_space() {
 
         // Nothing is left in the counts, the cache or any column family.
         assert!(Table::ALL.into_iter().all(|table| store.len(table) == 0));
-        assert_eq!(store.cached_objects(), (0, 0));
+        let (cached_count, cached_bytes) = store.cached_objects();
+        assert_eq!(cached_count, 0);
+        assert_eq!(cached_bytes, 0);
         let prefix = By::NamePrefix(String::new());
         assert_eq!(store.view(|tx| tx.count::<Service>(prefix)).unwrap(), 0);
         let view = store.db().view();

@@ -46,6 +46,20 @@ async fn list_node_ids(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Fi
 #[tokio::test]
 async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     let env = Fixture::new();
+
+    // ID  Hostname  Role     Membership  Engine labels      Node labels
+    // a1  alpha     worker   accepted    disk=hdd, cpu=old  zone=2
+    // b2  Beta      manager  accepted    disk=ssd           zone=1, x=
+    // c3  beta2     worker   pending     (none)             disk=hdd
+    // d4  has neither a description nor a spec, and is a worker by default.
+    let mut worker = node_with_labels(
+        "a1",
+        "alpha",
+        &[("disk", "hdd"), ("cpu", "old")],
+        &[("zone", "2")],
+    );
+    worker.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
+
     let mut manager = node_with_labels(
         "b2",
         "Beta",
@@ -53,22 +67,16 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
         &[("zone", "1"), ("x", "")],
     );
     manager.role = NodeRole::Manager as i32;
+    manager.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
+
     let mut pending = node_with_labels("c3", "beta2", &[], &[("disk", "hdd")]);
     pending.spec.as_mut().unwrap().membership = node_spec::Membership::Pending as i32;
+
     let without_description = Node {
         id: "d4".into(),
         ..Default::default()
     };
-    let mut first = node_with_labels(
-        "a1",
-        "alpha",
-        &[("disk", "hdd"), ("cpu", "old")],
-        &[("zone", "2")],
-    );
-
-    first.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
-    manager.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
-    env.put([first, manager, pending, without_description])
+    env.put([worker, manager, pending, without_description])
         .await;
 
     // Results follow the order of the filter's values, then the index, so not always the IDs.
