@@ -532,6 +532,14 @@ impl Backups {
         let result = match mirror::swarm_dir(&self.parts.state_dir) {
             Ok(Some(swarm_dir)) => {
                 worker.enter(&swarm_dir);
+                // Wait for Docker's disk. Its mount would hide a copy of the cluster's keys, which
+                // nothing would ever remove. The pairing reports an Engine that runs without it.
+                if mirror::is_unused(&swarm_dir) {
+                    let is_missing = !swarm_dir.exists();
+                    let error = is_missing.then(|| format!("{} is missing", swarm_dir.display()));
+                    self.state.lock().mirror_error = error;
+                    return;
+                }
                 mirror::update(&swarm_dir, backup, passphrase.as_ref(), &mut observe)
             }
             Ok(None) => return,

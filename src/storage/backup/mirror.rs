@@ -56,6 +56,12 @@ pub(crate) fn swarm_dir(dir: &StateDir) -> Result<Option<PathBuf>, BackupError> 
     Ok(Marker::BackupMirror.read(dir)?.map(PathBuf::from))
 }
 
+/// Returns whether `swarm_dir` lacks the state of an Engine, as when Docker's disk is not mounted.
+pub(crate) fn is_unused(swarm_dir: &Path) -> bool {
+    let has_state = swarm_dir.join("docker-state.json").try_exists();
+    matches!(has_state, Ok(false))
+}
+
 /// Makes the backup at `backup` the mirror. The previous mirror stays until this one is complete
 /// and verified, for which an encrypted backup needs its `passphrase`.
 pub(crate) fn update(
