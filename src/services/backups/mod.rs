@@ -51,7 +51,6 @@ use crate::storage::backup::{
     self, Backup, BackupError, BackupStatus, ListedBackup, Passphrase, Plan, Progress, SourceInfo,
     Step, mirror,
 };
-use crate::storage::db::DbError;
 use crate::storage::dir::cached::Repairs;
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
@@ -59,7 +58,7 @@ use crate::storage::dir::safety::Marker;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_allowed};
 use crate::storage::failure::FailureKind;
-use crate::storage::{Interest, ReadTx, RecordTable, Store, Table};
+use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
 use command::{CommandError, CommandRunner, Ticket};
 use scrub::Scrubber;
 use workers::{Job, Worker, Workers};
@@ -1070,23 +1069,24 @@ impl Backups {
 
         written.map_err(|error| match error {
             BackupError::Db(error) if error.kind() == FailureKind::Corruption => {
-                self.report_corruption(&staging, &error)
+                self.report_corruption(&staging, &error.to_string())
+            }
+            BackupError::Store(error @ StoreError::Disk(FailureKind::Corruption, _)) => {
+                self.report_corruption(&staging, &error.to_string())
             }
             error => error,
         })
     }
 
-    /// Marks the live database as corrupt, because its checkpoint is. Returns an error that names
+    /// Marks the live database as corrupt after a backup has found that. Returns an error that names
     /// the live file, of which the checkpoint had a link or a copy.
-    fn report_corruption(&self, staging: &Path, error: &DbError) -> BackupError {
+    fn report_corruption(&self, staging: &Path, error: &str) -> BackupError {
         let Ok(live) = self.live() else {
             return BackupError::Cancelled;
         };
         let db = live.store.db();
         let checkpoint = staging.join(CHECKPOINT_DIR);
-        let cause = error
-            .to_string()
-            .replace(&*checkpoint.to_string_lossy(), &db.path().to_string_lossy());
+        let cause = error.replace(&*checkpoint.to_string_lossy(), &db.path().to_string_lossy());
         db.record_corruption(&cause);
         self.corruption_error(cause)
     }
