@@ -50,8 +50,9 @@ impl FirstElection {
         outbox: &dyn Outbox,
         now: Instant,
     ) -> bool {
-        // A resignation holds until that voter leads again.
-        if is_resignation(message) && members.is_voter(message.from) {
+        // A resignation holds until that voter leads again. Version 0.7 sends no commit index with
+        // it, so the whole log of such a voter still counts.
+        if is_resignation(message) && message.commit > 0 && members.is_voter(message.from) {
             self.resigned
                 .insert(message.from, (message.commit_term, message.commit));
             return true;
