@@ -301,6 +301,19 @@ fn marked_manager_is_reported_without_the_leader_that_checked_it() {
 }
 
 #[test]
+fn remedy_for_a_diverged_manager_names_its_own_directory() {
+    let mut facts = healthy();
+    facts.local.status.state_dir = "/srv/leader".into();
+    facts.local.status.members[1].diverged = true;
+    let mut peer = healthy_peer();
+    peer.status.state_dir = "/srv/diverged".into();
+    facts.peers.push(peer);
+
+    let fix = checks::evaluate(&facts).remove(0).fix;
+    assert!(fix.contains("swarm-db rejoin /srv/diverged"), "{fix}");
+}
+
+#[test]
 fn replication_problems_are_reported() {
     // A follower that is far behind, but catches up, needs no operator.
     assert_eq!(

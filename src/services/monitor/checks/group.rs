@@ -342,8 +342,14 @@ pub(super) fn check_consistency(checks: &mut Checks<'_>) {
     if !has_quorum_without_diverged(checks) {
         fix.push(ManagerRemedy::AddVoters);
     }
+
+    // The managers' directories may differ. The leader learns that of a diverged manager only some
+    // time after it has marked it, so the manager's own response comes first.
     let mut rejoin = checks.rejoin(None);
-    if let Some(dir) = &first.damaged_dir {
+    if let Some(manager) = facts.manager(&first.node_id) {
+        rejoin.state_dir = manager.status.state_dir.clone().into();
+        rejoin.is_systemd_unit = manager.status.systemd_unit;
+    } else if let Some(dir) = &first.damaged_dir {
         rejoin.state_dir = dir.into();
     }
     fix.push(ManagerRemedy::RejoinDiverged { rejoin });
