@@ -7,7 +7,8 @@
 //! then enough to keep it.
 //!
 //! A leader that has resigned counts only with its committed entries. It acknowledged none of the
-//! others and cannot pass them on, so waiting for them would only keep it from being replaced.
+//! others and cannot pass them on, so waiting for them would only keep it from being replaced. The
+//! price is that the rule misses a write that its predecessor acknowledged at the last moment.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -97,5 +98,96 @@ impl FirstElection {
         // Give that voter a chance to win, but only for a while, since it may be unable to lead.
         let timeout = self.election_timeout * ELECTION_TIMEOUTS_MAX;
         now >= *self.deadline.get_or_insert(now + timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raft::storage::MemStorage;
+
+    use super::*;
+    use crate::api::raftpb;
+    use crate::api::types::RaftMember;
+    use crate::raft::config::Config;
+    use crate::raft::transport::handshake::Capabilities;
+
+    const TERM: u64 = 4;
+    const CANDIDATE: u64 = 2;
+    const FORMER_LEADER: u64 = 3;
+
+    /// Reachable peers whose logs end at index 20.
+    struct Peers;
+
+    impl Outbox for Peers {
+        fn send(&mut self, _messages: Vec<raftpb::Message>) {}
+
+        fn capabilities(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
+            Some(Arc::new(Capabilities {
+                last_term: TERM,
+                last_index: 20,
+                ..Capabilities::default()
+            }))
+        }
+    }
+
+    /// Returns the shortest log that a member supports after it has received `messages`.
+    fn shortest_supported_log(messages: &[Message]) -> Option<u64> {
+        let config = Config::new(1, Default::default());
+        let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
+        let logger = crate::raft::logging::logger();
+        let raft = Raft::new(&config.to_raft_rs(0), storage, &logger).unwrap();
+        let members = [1, 2, 3].map(|raft_id| RaftMember {
+            raft_id,
+            ..RaftMember::default()
+        });
+        let members = Members::new(members.into(), Vec::new());
+
+        let now = Instant::now();
+        let mut filter = FirstElection::new(config.election_timeout());
+        for message in messages {
+            filter.allows(message, &raft, &members, &Peers, now);
+        }
+
+        (1..30).find(|index| {
+            let vote = Message {
+                msg_type: MessageType::MsgRequestVote,
+                from: CANDIDATE,
+                log_term: TERM,
+                index: *index,
+                ..Message::default()
+            };
+            filter.allows(&vote, &raft, &members, &Peers, now)
+        })
+    }
+
+    fn resignation(commit_term: u64, commit: u64) -> Message {
+        Message {
+            msg_type: MessageType::MsgRequestPreVote,
+            from: FORMER_LEADER,
+            commit_term,
+            commit,
+            ..Message::default()
+        }
+    }
+
+    #[test]
+    fn resigned_leader_counts_with_its_committed_entries_until_it_leads_again() {
+        assert_eq!(shortest_supported_log(&[]), Some(20));
+        assert_eq!(shortest_supported_log(&[resignation(TERM, 15)]), Some(15));
+
+        let heartbeat = Message {
+            msg_type: MessageType::MsgHeartbeat,
+            from: FORMER_LEADER,
+            ..Message::default()
+        };
+        let messages = [resignation(TERM, 15), heartbeat];
+        assert_eq!(shortest_supported_log(&messages), Some(20));
+    }
+
+    #[test]
+    fn resigned_leader_of_version_0_7_counts_with_its_whole_log() {
+        assert_eq!(shortest_supported_log(&[resignation(0, 0)]), Some(20));
     }
 }
