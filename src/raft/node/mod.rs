@@ -59,6 +59,7 @@ use recent::Recent;
 use replication::{Connection, Replication};
 use resignation::Resignation;
 use rollback::RollbackGuard;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -250,6 +251,11 @@ impl<L: LogStore> Node<L> {
             None if self.is_idle => self.timer.idle_deadline(),
             None => self.timer.deadline(),
         }
+    }
+
+    /// Records the wait for a batch, which was to last until `deadline` at most.
+    pub(crate) fn observe_sleep(&mut self, sleep: Range<Instant>, deadline: Instant) {
+        self.starvation.observe_sleep(sleep, deadline);
     }
 
     /// Runs one iteration on a batch that was taken according to [`Node::wake_on`].
@@ -480,6 +486,10 @@ impl<L: LogStore> Node<L> {
         );
         self.last_fault_transfer = Some((self.raw.raft.term, now));
         self.raw.raft.send_timeout_now(target);
+
+        // That request may be lost too. This member could then win again in one short burst, and
+        // would lead until the backoff ends. As a resignation, it leaves the election to the others.
+        self.resignation.record(&self.raw.raft, now);
         self.step_down();
     }
 

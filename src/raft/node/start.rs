@@ -100,7 +100,7 @@ fn run_node<L: LogStore>(node: &mut Node<L>) -> Result<(), Fatal> {
         let deadline = node.deadline(slept_at);
         let batch = inbox.wait(node.wake_on(), deadline);
         let now = Instant::now();
-        node.starvation.observe_sleep(slept_at..now, deadline);
+        node.observe_sleep(slept_at..now, deadline);
 
         if node.step(batch, now)? == Step::Stopped {
             return Ok(());

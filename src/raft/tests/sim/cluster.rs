@@ -145,6 +145,8 @@ struct Member {
     /// The highest commit index that the member has had as leader, and the step that reached it.
     leader_commit: u64,
     leader_commit_step: u64,
+    /// Whether the member has been short of CPU time since its start.
+    was_starved: bool,
 }
 
 /// A manager that is calling `Join`.
@@ -468,6 +470,21 @@ impl Cluster {
     /// Makes a host's member hang for a number of steps, or until it is killed.
     pub(crate) fn stall(&mut self, host: usize, steps: u64) {
         self.hosts[host].stalled_until = self.step + steps;
+    }
+
+    /// Runs for a second, in which a host's member oversleeps and gets only the last step.
+    pub(crate) fn starve(&mut self, host: usize) -> Result {
+        let slept_at = self.now();
+        self.stall(host, SECOND);
+        self.run(SECOND - 1)?;
+
+        let woke_at = self.now() + STEP;
+        if let Process::Running(member) = &mut self.hosts[host].process {
+            let deadline = member.node.deadline(slept_at);
+            member.node.observe_sleep(slept_at..woke_at, deadline);
+            member.was_starved = true;
+        }
+        self.run(1)
     }
 
     /// Kills a host's manager.
@@ -870,6 +887,7 @@ impl Cluster {
             seconds_without_successor: 0,
             leader_commit: 0,
             leader_commit_step: 0,
+            was_starved: false,
         }));
         Ok(())
     }
@@ -1325,8 +1343,8 @@ impl Cluster {
             member.leader_commit_step = self.step;
         }
 
-        // A marked member must resign even if it commits.
-        if status.health.diverged {
+        // A marked or starved member must resign even if it commits.
+        if status.health.diverged || member.was_starved {
             return Ok(());
         }
 

@@ -157,6 +157,25 @@ fn rebooted_leader_helps_to_replace_a_successor_that_cannot_commit() -> Result {
     Ok(())
 }
 
+#[test]
+fn starved_leader_does_not_win_again_if_its_handover_is_lost() -> Result {
+    let mut cluster = start(3, None)?;
+
+    // The followers get neither the last entry nor the request to take over.
+    cluster.hosts[0].partition = 1;
+    cluster.write(0).unwrap();
+    for _ in 0..5 {
+        cluster.starve(0)?;
+    }
+    assert!(!status(&cluster, 0).is_leader);
+
+    // Host 0 has the longest log, and now gets enough time for an election.
+    cluster.hosts[0].partition = 0;
+    assert!(commits_within(&mut cluster, 3)?);
+    assert!(!status(&cluster, 0).is_leader);
+    Ok(())
+}
+
 /// Returns three managers, of which host 0 has stopped, host 1 has just started and lacks
 /// `missed_writes`, and host 2 has those writes but is marked as diverged.
 fn start_with_writes_on_a_marked_member(missed_writes: usize) -> Result<Cluster> {
