@@ -279,13 +279,13 @@ mod tests {
             ca_passphrases: Arc::default(),
             unlock_key: Some(key.clone()),
         };
+        let creates_cluster = async |leader: &str| {
+            let (store, config) = (store.store(), config(leader));
+            ensure_initial_objects(&store, &config).await.unwrap()
+        };
 
         // The first leader creates the cluster, the default networks and its own node.
-        assert!(
-            ensure_initial_objects(&store.store(), &config("first"))
-                .await
-                .unwrap()
-        );
+        assert!(creates_cluster("first").await);
         let applied = store.store().applied();
         let objects = || {
             let read = store.store().view(|tx| -> Result<_, StoreError> {
@@ -312,19 +312,13 @@ mod tests {
             Some(key.clone())
         );
 
-        // A later leadership term changes nothing, except that another leader adds its own node.
-        assert!(
-            !ensure_initial_objects(&store.store(), &config("first"))
-                .await
-                .unwrap()
-        );
+        // A later leadership term of the same manager writes nothing.
+        assert!(!creates_cluster("first").await);
         assert_eq!(objects(), (clusters.clone(), networks.clone(), nodes));
         assert_eq!(store.store().applied(), applied);
-        assert!(
-            !ensure_initial_objects(&store.store(), &config("second"))
-                .await
-                .unwrap()
-        );
+
+        // Another leader adds only its own node.
+        assert!(!creates_cluster("second").await);
         let (clusters_now, networks_now, nodes) = objects();
         assert_eq!((clusters_now, networks_now), (clusters, networks));
         assert_eq!(nodes.len(), 2);

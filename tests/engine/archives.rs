@@ -99,7 +99,8 @@ fn archive_restores_on_a_new_host() {
     old.wait_output("docker service ls | grep -c 1/1", "2");
     old.sh("docker exec $(docker ps -q -f name=^db) sh -c 'echo 42 >/data/rows'");
 
-    // Doctor reports a mirror that cannot be written, until a backup succeeds again.
+    // A pair copies its newest backup into Docker's swarm directory. Doctor reports if that mirror
+    // cannot be written, until a backup succeeds again.
     let mirror = format!("{}/swarmd-backup", swarm_dir(&old));
     old.wait_output(&format!("rm -r {mirror}; echo >{mirror}"), "");
     old.sh("swarmctl backup create");
@@ -165,6 +166,8 @@ fn archive_restores_on_a_new_host() {
         "1",
     );
     assert_eq!(new.sh("docker ps -aq -f name=^db"), "");
+
+    // Once the operator has copied and accepted the volume, the database has its rows.
     new.sh(&format!(
         "cp -a {}/../volumes/orders {}/../volumes; swarmctl volume accept orders",
         swarm_dir(&old),

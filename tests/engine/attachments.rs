@@ -15,6 +15,7 @@ fn worker_uses_attachable_and_predefined_networks() {
         return;
     }
 
+    // A manager with an Engine as its worker has two networks, of which "open" is attachable.
     let lan = Lan::new();
     let hosts = [lan.add_host(), lan.add_host()];
     let manager = Swarmd::start_on(&hosts[0], &[]);
@@ -29,7 +30,9 @@ fn worker_uses_attachable_and_predefined_networks() {
     docker(&format!(
         "run -d --name fixed --network open --ip 10.60.0.77 {IMAGE} sleep 1000"
     ));
-    // A node's availability concerns only the tasks of services.
+
+    // A node's availability concerns only the tasks of services, so containers attach even while it
+    // is drained.
     let node_id = docker("info -f {{.Swarm.NodeID}}");
     for availability in ["drain", "active"] {
         ctl(&format!(

@@ -94,6 +94,7 @@ fn commands_on_a_large_swarm() {
         return;
     }
 
+    // Fill a pair and a plain Engine with the same services.
     let lan = Lan::new();
     let [mut pair, engine] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
     let swarmd = pair.swarmd().pid();
@@ -125,6 +126,8 @@ fn commands_on_a_large_swarm() {
             println!("{title} on {server}: {time:.1?}, server CPU {cpu:.1?}");
         }
     }
+
+    // Measure the largest list without the time that the CLI takes.
     let list = requests("/services?status=true", 20);
     print_latency("service list with task counts", &pair, &list);
 
@@ -136,7 +139,8 @@ fn commands_on_a_large_swarm() {
     println!("ten clients showing progress: server CPU {cpu:.0?} per second");
     drop(clients);
 
-    // `docker stack rm --detach=false` repeats this request until the tasks have stopped.
+    // `docker stack rm --detach=false` repeats this request until the tasks have stopped. Measure
+    // how that delays other clients, and check that it causes no election.
     let tasks = r#"/tasks?filters=%7B"label":%5B"com.docker.stack.namespace=g1"%5D%7D"#;
     let term = |pair: &mut Machine| pair.swarmd().ctl_json(&["cluster", "status"])["term"].clone();
     let term_before = term(&mut pair);

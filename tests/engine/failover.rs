@@ -169,23 +169,25 @@ mod slow {
             return;
         }
 
+        // An Engine joins three managers, through one follower and with the other follower's token.
         let mut managers = start_managers(3);
         let engine = Engine::start();
-        // Use one follower's token to join through the other.
         let leader = leader_of(&managers);
         let (token_source, join_target) = ((leader + 1) % 3, (leader + 2) % 3);
         let token = managers[token_source].token("worker");
         let id = join(&engine, &token, &managers[join_target]);
 
+        // It runs three containers.
         let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
         let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
         managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
         engine.wait_running(3, TIMEOUT);
         let before = container_states(&engine);
 
+        // Kill the leader, and then stop the next one gracefully. Each time, the Engine registers
+        // again and no container changes. The monitor records the node's states throughout.
         let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
         let mut recovery_times = Vec::new();
-        // Alternate between killing the leader and stopping it gracefully.
         for (round, is_kill) in [true, false].into_iter().enumerate() {
             let leader = leader_of(&managers);
             let other = (leader + 1) % 3;
@@ -222,7 +224,7 @@ mod slow {
             "{old_containers:?} {current:?}"
         );
 
-        // It was never marked down.
+        // It was never marked down. A new leader shows a node as UNKNOWN until it registers.
         let states = monitor.states();
         let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
         assert!(states.iter().all(is_up), "{states:?}");

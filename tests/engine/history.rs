@@ -70,7 +70,8 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
         "",
     );
 
-    // The history names the real user and host for each object.
+    // The history names the real user and host for each object. `awk` prints the user, the listener
+    // and the object of each removal.
     let removals =
         "swarmctl history --stack shop | awk '$5 == \"remove\" {print $3, $4, $6}' | sort";
     let objects = [
@@ -89,12 +90,14 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     second.wait_output(SECRET, "needle-value");
     assert_eq!(second.sh(SPECS), specs);
 
-    // An automatic rollback is notified once, and a manager that is cut off reports that itself.
+    // An automatic rollback is notified once.
     second.sh(
         "docker service update -d --update-failure-action rollback --entrypoint /missing shop_web",
     );
     let rollbacks = format!("grep -c 'ROLLBACK: the update of service shop_web' {inbox}");
     second.wait_output(&rollbacks, "1");
+
+    // The last manager reports itself that it is cut off, and does not repeat the rollback.
     third.power_off();
     let sender = format!("grep 'CRITICAL manager_cut_off' {inbox} | tail -1 | jq -r .manager");
     second.wait_output(&sender, "host2");

@@ -162,6 +162,7 @@ mod slow {
         // `swarmd` takes over the third one's membership.
         let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
         wait_output(&first, count_reachable, "3");
+
         // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the
         // Engine's node. The node of `swarmd` is therefore drained unless it leads. The query
         // counts the two nodes if both are in the expected state.

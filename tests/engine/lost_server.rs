@@ -35,6 +35,8 @@ fn new_server_at_another_address_runs_every_service() {
     old.create_service("pinned", &format!("--constraint node.id=={id}"));
     old.create_service("web", "--network net --endpoint-mode dnsrr");
     old.wait_output("docker service ls | grep -c 1/1", "5");
+
+    // Each database writes a file, and the server is backed up.
     old.sh(
         "for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) touch /data/$db; done",
     );
@@ -53,7 +55,7 @@ fn new_server_at_another_address_runs_every_service() {
     );
     assert_eq!(new.sh(CONTAINERS), "0");
 
-    // Once that is off, the new server resumes as the same node, with all the data.
+    // Once that is off, the new server resumes, and all five services run with their data.
     old.power_off();
     let report = "swarmctl cluster resume --dry-run";
     new.wait_output(&format!("{report} | grep 'still runs' | wc -l"), "0");
@@ -62,6 +64,8 @@ fn new_server_at_another_address_runs_every_service() {
     assert_eq!(output.matches("data on node host2").count(), 3, "{output}");
     new.wait_output(CONTAINERS, "5");
     new.sh("for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) ls /data/$db; done");
+
+    // It is the same node under a new hostname, and the home of all volumes.
     let volumes = new.sh("swarmctl volume ls --format json");
     assert!(!volumes.contains("host1"), "{volumes}");
     let nodes = new.sh("docker node ls --format '{{.ID}} {{.Hostname}} {{.Availability}}'");

@@ -297,14 +297,15 @@ mod slow {
             })
         };
 
-        // The keys rotate every 12 hours.
+        // The keys rotate every 12 hours. Only gossip tells the client of a new service, so
+        // reaching one shows that gossip still works.
         let leader = rotate(&mut managers, 13);
         create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "first", "first");
 
+        // Kill the leader. After a second rotation, gossip is encrypted with a key that did not
+        // exist at the start.
         managers.remove(leader).kill();
-        // After the second rotation, gossip is encrypted with a key that did not exist at the
-        // start.
         rotate(&mut managers, 26);
         create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "second", "second");

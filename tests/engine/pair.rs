@@ -232,10 +232,12 @@ fn mounted_socket_works_after_a_restart() {
     // The proxy starts first, so that it does not inherit the listener and keep it open.
     let mut pair = Machine::start(&Lan::new(), Setup::Pair);
     pair.swarmd().kill();
+
     // The containers mount the manager's own socket, as on a host without the proxy.
     let socket = api_socket(pair.swarmd());
     std::fs::remove_file(&socket).unwrap();
     let listener = UnixListener::bind(&socket).unwrap();
+
     // Let swarmd inherit the socket, as with systemd's socket activation.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
     pair.swarmd().env = vec![
@@ -273,10 +275,12 @@ fn mounted_socket_works_after_a_restart() {
     // An inherited socket keeps its inode, so no container is replaced.
     assert_eq!(restart(&mut pair), before);
 
+    // A plain container now mounts the socket too.
     pair.sh(&format!(
         "docker run -d --name plain -v {}:/api {IMAGE} sleep 100000",
         socket.display()
     ));
+
     // A socket that swarmd binds itself is new, so the task that mounts it is replaced.
     drop(listener);
     std::fs::remove_file(&socket).unwrap();

@@ -40,13 +40,15 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     let backup = old.sh(BACK_UP);
     old.power_off();
 
-    // Docker runs during each copy, and so does not list the volume.
+    // A new host gets `copied`, a volume `newer` that the backup does not know, and an empty
+    // `empty`. Docker runs during each copy, and so does not list the volume.
     let mut new = Machine::start(&lan, Setup::Pair);
     let to = new.sh(VOLUMES_DIR);
     new.sh(&format!(
         "cp -a {from}/copied {to}; cp -a {from}/copied {to}/newer; docker volume create empty"
     ));
-    // A revert needs this flag.
+
+    // Restore the backup, with a flag that the revert will need. The report names what is missing.
     new.swarmd().flags.push("--allow-engine-managers".into());
     restore(&mut new, &backup);
     let report = new.sh("swarmctl cluster recover --yes");
@@ -66,7 +68,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     new.wait_output(PREPARED, "copied plain");
     new.sh(&format!("test ! -e {to}/late"));
 
-    // The others say what they wait for.
+    // The others say what they wait for. Doctor reports three findings.
     let wait = "waits for volume late, which is absent or empty";
     for command in ["docker service ps --no-trunc", "swarmctl service explain"] {
         new.wait_contains(&format!("{command} late || true"), wait);
@@ -90,6 +92,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     new.sh("swarmctl volume accept --allow-empty empty");
     new.wait_output("docker service ls | grep -c 1/1", "3");
     assert_eq!(new.sh(PREPARED), "copied empty plain");
+
+    // Once accepted, `late` starts with its data. So does a new service on the volume `newer`.
     new.sh("swarmctl volume accept late");
     assert_has_data("late");
     new.create_service("newer", "--user 70 --mount src=newer,dst=/data");

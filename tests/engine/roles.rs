@@ -84,6 +84,7 @@ mod slow {
             return;
         }
 
+        // An Engine is the only manager.
         let lan = Lan::new();
         let (engine, ip, token) = start_engine_manager(&lan);
         let flags = [
@@ -94,6 +95,7 @@ mod slow {
             &token,
         ];
 
+        // Starts a joining `swarmd` that stops at a failpoint. `restart` lets it run past that.
         let spawn_held_at = |failpoint| {
             let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
             node.hold_at(failpoint);

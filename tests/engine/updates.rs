@@ -107,6 +107,7 @@ fn containers_are_updated_and_rolled_back() {
         return;
     }
 
+    // An Engine runs two replicas. `NEXT_IMAGE` is the same image under another name.
     let manager = Swarmd::start(&[]);
     let engine = Engine::start();
     engine.docker(&["tag", IMAGE, NEXT_IMAGE]);
@@ -131,6 +132,7 @@ fn containers_are_updated_and_rolled_back() {
         args.extend_from_slice(flags);
         manager.ctl(&args);
     };
+
     // Stop-first, the default: of the two replicas, at most one is missing and none is extra.
     let (fewest, most) = running_range_during(&engine, || update(&["--image", NEXT_IMAGE]));
     assert!(fewest >= 1 && most == 2, "{fewest} to {most} ran");
@@ -160,6 +162,7 @@ fn containers_are_updated_and_rolled_back() {
             Err(format!("{running:?} instead of {before:?}"))
         }
     });
+
     let services = manager.ctl_json(&["service", "ls"]);
     assert_eq!(services[0]["update"], "rolled back");
 
@@ -175,6 +178,8 @@ fn containers_are_updated_and_rolled_back() {
         error.contains("update paused") && error.contains("unhealthy"),
         "{error}"
     );
+
+    // A manual rollback restores both replicas.
     manager.ctl(&["service", "rollback", "web"]);
     wait_two_on_original_image(&engine);
 }

@@ -22,6 +22,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         return;
     }
 
+    // A shared directory holds the secrets' files and the PostgreSQL image. The secret `key` has a
+    // version, followed by characters that are hard to quote.
     let shared = cleanup::directory_on_disk();
     std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
     let write = |name: &str, data: &str| std::fs::write(shared.path().join(name), data).unwrap();
@@ -29,6 +31,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     let dir = shared.path().display();
     let tar = postgres::write_tar(shared.path());
 
+    // A pair with a socket for each role has a worker.
     let lan = Lan::new();
     let mut manager = Machine::prepare(&lan, Setup::Pair);
     manager.swarmd().flags.extend([
@@ -43,6 +46,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         machine.sh(&format!("docker import {} postgres-test:1", tar.display()));
     }
 
+    // The stack's clients log in to the database, and then log the key's version, their node's
+    // label `rack` and its address. `wait_login` waits for that line.
     let data = std::fs::canonicalize("tests/data/variables").unwrap();
     manager.sh(&format!("cp {}/* {dir}", data.display()));
     let in_dir = |script: &str| format!("cd {dir}; {script}");
@@ -54,7 +59,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         manager.wait_output(&script, &expected);
     };
 
-    println!("a service, its release command and a job log in");
+    // A service, its release command and a job log in.
     write("password", PASSWORD);
     write_key("v1");
     manager.sh(&set_rack("r1"));
@@ -65,7 +70,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         wait_login(&manager, service, "v1", "r1");
     }
 
-    println!("a new leader sends the task again, with another label");
+    // A new leader sends the task again, with another label. A new task gets that label, but the
+    // running container is not replaced.
     let container = worker.sh(WEB_CONTAINER);
     manager.sh(&set_rack("r2"));
     manager.swarmd().stop();
@@ -77,7 +83,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     assert_eq!(worker.sh(WEB_CONTAINER), container);
     assert_eq!(manager.sh("docker service ps -q shop_web | wc -l"), "1");
 
-    println!("a changed secret rolls out, and rolls back");
+    // A secret with a NUL byte is refused. A valid change rolls out, and rolls back.
     write_key("\0");
     let refusal = manager.try_sh(&in_dir(DEPLOY)).unwrap_err();
     assert_contains(&refusal, "environment variable KEY");
@@ -89,7 +95,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     manager.sh("docker service rollback -d shop_web");
     wait_login(&manager, "shop_web", "v1", "r2");
 
-    println!("no answer or log has the password");
+    // No answer or log has the password.
     let answers = manager.sh(&in_dir("sh -e read-everything 2>&1"));
     assert_contains(&answers, "PGPASSWORD={{secret");
     logs += &manager.swarmd().read_log().join("\n");
@@ -97,7 +103,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         assert_eq!(text.lines().find(|line| line.contains(MARKER)), None);
     }
 
-    println!("the templates allow a downgrade, but no revert");
+    // The templates allow a downgrade, but no revert to Docker.
     assert_contains(&manager.sh("swarmctl cluster check-downgrade"), "can run");
     manager.assert_fails(
         "swarmctl migrate plan --revert",

@@ -474,6 +474,7 @@ fn diff_lists_changed_objects() {
 #[test]
 fn output_names_hosts_images_errors_and_times() {
     const WRITTEN: &str = "2027-01-15T08:00:00Z";
+    // `old` stays as it is, so that `diff` has something to compare with.
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let [old, new, backups] = ["old", "new", "backups"].map(|name| temp.path().join(name));
     let ring = create_manager_with_secret(&old, None);

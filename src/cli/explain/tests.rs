@@ -221,7 +221,8 @@ async fn failed_job_task_in_slot_zero_names_its_replacement() {
 
 #[tokio::test]
 async fn each_stage_is_explained() {
-    let mut web = service("web", 9, 0);
+    // `web` has a constraint that no node meets, and `net` needs an address.
+    let mut web = service("web", /* replicas */ 9, /* memory_mib */ 0);
     let constraints = vec!["node.labels.zone==a".to_owned()];
     let spec = web.spec.get_or_insert_default();
     spec.task.get_or_insert_default().placement = Some(Placement {
@@ -233,7 +234,7 @@ async fn each_stage_is_explained() {
     let networks = &mut spec.task.get_or_insert_default().networks;
     networks.push(NetworkAttachmentConfig::default());
 
-    // Store one task in each stage.
+    // Store one task in each stage. A task's ID is its service and its slot, such as `web5`.
     let mut down = node("worker-2", 0);
     down.status.get_or_insert_default().state = node_status::State::Down as i32;
     let mut failed = task(&web, 5, TaskState::Failed, "worker-1");
@@ -242,12 +243,15 @@ async fn each_stage_is_explained() {
         err: "task: non-zero exit (1)".to_owned(),
         ..failed.status.unwrap_or_default()
     });
+
+    // This task has just been created, so the default restart delay has not passed.
     let mut delayed = task(&web, 6, TaskState::Ready, "worker-1");
     delayed.desired_state = TaskState::Ready as i32;
     delayed.meta = Some(Meta {
         created_at: Some(crate::api::time::now()),
         ..Meta::default()
     });
+
     let tasks = vec![
         task(&networked, 1, TaskState::New, ""),
         task(&web, 1, TaskState::Pending, ""),

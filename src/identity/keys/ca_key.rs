@@ -326,6 +326,7 @@ mod tests {
 
     #[test]
     fn protect_handles_every_passphrase_combination() {
+        // The same key in three forms: plain, and encrypted with the passphrases "a" and "b".
         let plain = pem_of(&key().to_traditional().unwrap());
         let encrypted_with = |passphrase: &str| {
             with_passphrases(passphrase, "")
@@ -364,18 +365,12 @@ mod tests {
                 }
             };
             let result = result.unwrap();
+            let reader = with_passphrases(result_passphrase, UNSET);
 
-            // The stored bytes change only if their protection does.
+            // The stored bytes change only if their protection does. Without passphrases it cannot.
             let protection_changed = match (current, previous) {
                 (UNSET, UNSET) => false,
-                _ => {
-                    with_passphrases(result_passphrase, UNSET)
-                        .protection(stored)
-                        .unwrap()
-                        != with_passphrases(result_passphrase, UNSET)
-                            .protection(&result)
-                            .unwrap()
-                }
+                _ => reader.protection(stored).unwrap() != reader.protection(&result).unwrap(),
             };
             assert_eq!(protection_changed, result.as_slice() != stored, "{row}");
 
@@ -384,14 +379,8 @@ mod tests {
                 UNSET => Protection::Plain,
                 _ => Protection::Current,
             };
-            assert_eq!(
-                with_passphrases(result_passphrase, UNSET).protection(&result),
-                Ok(expected),
-                "{row}"
-            );
-            let opened = with_passphrases(result_passphrase, UNSET)
-                .open(&result)
-                .unwrap();
+            assert_eq!(reader.protection(&result), Ok(expected), "{row}");
+            let opened = reader.open(&result).unwrap();
             assert_eq!(public_key_of(&opened), public_key_of(&plain), "{row}");
 
             // Other passphrases can read it only if it is not encrypted.

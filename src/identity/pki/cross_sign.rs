@@ -132,6 +132,8 @@ mod tests {
     fn openssl_verifies_every_cross_signed_chain() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
+
+        // Two roots are our own. OpenSSL makes the others, as an operator would.
         let generate_root = || RootCa::generate(SystemTime::now()).unwrap();
         let roots = [
             ("generated", generate_root()),
@@ -153,6 +155,7 @@ mod tests {
             ("rsa1", openssl_root(dir, "rsa1", "genrsa -traditional")),
         ];
 
+        // OpenSSL reads the roots and a node's signing request from files.
         let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
         for (name, root) in &roots {
             write(&format!("{name}.root"), root.roots_pem());
@@ -198,7 +201,7 @@ mod tests {
                     verifier.verify(&issued, SystemTime::now()).unwrap();
                 }
 
-                // The old root alone must not suffice.
+                // Without the cross-signed intermediate, the old root does not accept it.
                 let without_intermediate =
                     ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
                 let (_, succeeded) = openssl(dir, &without_intermediate);

@@ -463,15 +463,22 @@ mod tests {
         let fenced = PeerReport { epoch: Epoch::new(6), ..longer.clone() };
         let denies = PeerReport { removal: Removal::Node, ..idle.clone() };
         let foreign_denies = PeerReport { epoch: Epoch::new(8), ..denies.clone() };
+
+        // Responses. `rival` takes the last index and the raft ID of another recovering manager.
         let peers = |peers: &[&PeerReport]| Responses { peers: peers.iter().copied().cloned().collect(), ..Default::default() };
         let opaque = |peer, others: &[&PeerReport]| Responses { opaque: [(addr(), peer)].into(), ..peers(others) };
         let rival = |index, raft_id| Responses { rivals: vec![PeerReport { last: at(index), raft_id, ..idle.clone() }], ..Default::default() };
 
+        // Requests and results. `plain` is a start that asks for no recovery.
         let (plain, flag, command) = (None, Some(RecoveryRequest::Flag), Some(RecoveryRequest::Command));
         let force = |detached| Ok(StartMode::Force { detached });
         let resume = || Ok(StartMode::Resume);
         let error = |error: fn(String) -> StartError| Err(error(addr()));
+
         // Local data, request, responses, the election timeouts for which the start waits, result.
+        // A recovery waits 2 for its peers to respond, 4 for a running majority to elect a leader,
+        // and 10 for a rival with an earlier log to yield. A rival that is still opening its data
+        // has the raft ID 0, and is awaited without limit.
         let table = [
             // A manager without usable data.
             (Empty,    plain,   peers(&[]),                         0, Ok(StartMode::Join(None))),

@@ -184,9 +184,11 @@ fn group_replicates_and_survives_leader_loss() {
         Err(ProposeError::LostLeadership)
     );
 
-    // The old leader catches up after its return, and no member applies the write that it lost.
+    // The old leader catches up after its return.
     group.network.isolated.lock().clear();
     leader.machine.wait_for(b"second");
+
+    // Its term has begun and ended exactly once.
     let calls = leader.machine.calls();
     let term_calls = calls
         .into_iter()
@@ -195,6 +197,8 @@ fn group_replicates_and_survives_leader_loss() {
         Call::BeginTerm(term),
         Call::EndTerm(ProposeError::LostLeadership)
     ]));
+
+    // No member applies the write that was in flight.
     for node in &group.nodes {
         let calls = node.machine.calls();
         let is_uncommitted =
@@ -401,6 +405,7 @@ fn try_write(node: &TestMember, term: u64, data: &[u8]) -> bool {
 /// applied once, in the same order everywhere.
 #[test]
 fn nothing_acknowledged_is_lost_under_changing_partitions() {
+    // Five members have a short election timeout, so that leaders change quickly.
     let group = Group::with_election_ticks(5, 10);
     let mut rng = Lcg(2377);
     let mut acked_writes = Vec::new();
@@ -430,6 +435,8 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
             1 => 30 * TICK,
             _ => TIMEOUT,
         };
+
+        // Offer a write to every member that claims to lead, until one is acknowledged.
         let deadline = std::time::Instant::now() + timeout;
         let before = acked_writes.len();
         let mut attempt = 0;
@@ -450,6 +457,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         );
     }
 
+    // Heal the network, and wait until a last write has reached every member.
     group.network.isolated.lock().clear();
     group.network.cut_links.lock().clear();
     // Leadership may still move until the group has settled.

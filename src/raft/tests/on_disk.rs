@@ -336,6 +336,7 @@ mod counted {
     /// History reads that race with compaction and purging return correct entries or `Compacted`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn history_reads_race_safely_with_purges() {
+        // Small log files make purges frequent.
         let dir = tempfile::tempdir().unwrap();
         let mut options = RaftStoreOptions::default();
         (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
@@ -525,6 +526,8 @@ mod integration {
             const OBJECTS: usize = 1000;
             const UPDATES: usize = 1_000_000;
             const ALLOWANCE_BYTES: u64 = 256 << 20;
+
+            // Start a manager whose limits shrink with the number of updates.
             let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
             let mut options = RaftStoreOptions::default();
             options.log.file_bytes = scale(options.log.file_bytes);

@@ -583,6 +583,7 @@ async fn unlisted_candidate_needs_no_dial_back() {
 
 #[test]
 fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
+    // Start member 1 of three, and let it apply the three entries that add the members.
     let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
     let outbox = RecordingOutbox(Watched::new(Vec::new()));
     let (log, machine) = (
@@ -613,6 +614,8 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         commit: Some(1000),
         ..of_term(1, MessageType::MsgHeartbeat, 2)
     });
+
+    // Told to campaign, it asks both peers for their votes.
     step(of_term(1, MessageType::MsgTimeoutNow, 2));
 
     // Returns a closure that lists the `(recipient, term)` of each sent message of one kind.
@@ -647,6 +650,7 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         .0
         .wait("a vote", sent_of_kind(MessageType::MsgVoteResp));
     node.stop();
+    // `message` has the term 100, so this is one vote for member 3 in that term.
     let votes = outbox.0.with(sent_of_kind(MessageType::MsgVoteResp));
     assert_eq!(
         votes,

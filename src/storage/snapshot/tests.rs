@@ -307,6 +307,8 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
         }),
         ..Default::default()
     };
+
+    // Applies a log entry that creates these configs.
     let create = |store: &Store, index, objects: Vec<Config>| {
         let payloads: Vec<Bytes> = objects.iter().map(|o| o.encode_to_vec().into()).collect();
         let changes = payloads.iter().map(|p| (Action::Create, Table::Config, p));
@@ -328,8 +330,8 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
     let old = old.map(|id| named_config(id, id)).to_vec();
     create(&store, 5, old);
 
+    // The sender has three. The name of a config that it lacks now belongs to a new one.
     let source = TestStore::new();
-    // A name moves from a removed object to a new one.
     let new = vec![
         named_config("same", "same"),
         named_config("other", "changed"),

@@ -114,6 +114,7 @@ async fn deleted_objects_use_no_space() {
             created.await.unwrap();
         }
         batch.commit().await.unwrap();
+
         // Most of the 80 objects are cached, so the check for an empty cache below is meaningful.
         let (cached_count, _) = store.cached_objects();
         assert!(cached_count >= 60);

@@ -211,6 +211,8 @@ mod counted {
     async fn view_plus_events_equals_final_state() {
         let store = TestStore::new();
         let transactions = scaled(10_000) as u64;
+
+        // A writer keeps changing tasks.
         let writer = tokio::spawn({
             let store = store.store();
             async move {
@@ -251,6 +253,7 @@ mod counted {
             }
         }
 
+        // The final state is the reference.
         writer.await.unwrap();
         let tasks = store.view(|tx| tx.find::<Task>(By::All)).unwrap();
         let expected: BTreeMap<_, _> = tasks

@@ -115,6 +115,7 @@ pub fn wait_no_findings(node: &Swarmd) {
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
+    // Two healthy managers have no findings. Losing either costs the quorum.
     let mut nodes = vec![start(&[])];
     nodes.push(prepare_joiner(&nodes[0]));
     nodes[1].start_and_wait_ready();
@@ -178,6 +179,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable"],
     );
+    // With five days left, doctor reports it.
     nodes.iter().for_each(|node| node.set_clock(85 * DAY_SECS));
     let findings = wait_findings(
         &nodes[0],

@@ -32,10 +32,11 @@ fn shell(node: &Swarmd) -> impl Fn(&str) -> Result<String, String> + use<> {
 #[test]
 fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() {
     let mut node = Swarmd::start(&["--executor=sim"]);
+    // In these scripts, `ctl` is `swarmctl` and `db` is `swarm-db`.
     let try_sh = shell(&node);
     let sh = |script: &str| try_sh(script).expect(script);
 
-    // Create a stack, note the time, and change a variable and the scale. The diff has both.
+    // Create a stack, note the time, and change a variable and the scale.
     sh(&format!(
         "stack=com.docker.stack.namespace=shop; echo 'a long passphrase' > passphrase
         printf {VALUE} | ctl secret create --label $stack key -
@@ -44,6 +45,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         ctl service update -d --env-add A=second web
         ctl service scale -d web=3"
     ));
+
+    // The diff has both changes, in four lines. The variable is an added item of a YAML list.
     let diff = sh("ctl history diff web --from $(cat between)");
     let changed = diff
         .lines()
@@ -124,6 +127,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     sh("ctl history restore --stack shop --from sealed/backup-* --passphrase-file passphrase");
     assert_contains(&sh("ctl service inspect web"), "A=first");
     assert!(try_sh("printf x | ctl secret create key -").is_err());
+
+    // `swarm-db` finds that value, and the record of the restore, in the stopped manager.
     node.stop();
     let state = node.state_dir().display().to_string();
     assert_contains(

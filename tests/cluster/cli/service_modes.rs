@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 #[test]
 fn global_services_and_jobs_from_the_command_line() {
+    // The process executor ignores the image "host", and runs the command on this machine.
     let node = Swarmd::start(PROCESS_EXECUTOR);
     let create = |name: &str, flags: &[&str]| {
         let mut args = vec!["service", "create", "--name", name];
@@ -58,6 +59,8 @@ fn global_services_and_jobs_from_the_command_line() {
     let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
     assert!(report.contains("the last run failed"), "{report}");
+
+    // The table shows the completions of "import".
     let table = node.ctl(&["service", "ls"]);
     assert!(table.contains("0/0 (4/4 completed)"), "{table}");
 

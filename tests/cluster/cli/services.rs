@@ -261,7 +261,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             )
         };
 
-        // There is nothing to roll back to yet.
+        // There is nothing to roll back to yet, so the exit code is 1.
         assert_stderr(
             &node,
             &format!("{kind} rotate --rollback pw"),

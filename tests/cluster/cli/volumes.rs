@@ -64,7 +64,9 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let fails =
         |command: &str| failure_stderr(&manager.ctl_output(&Vec::from_iter(command.split(' '))));
 
-    // A database gets its home on `old`, and a reader of its volume follows it.
+    // A database gets its home on `old`. A row of `volume ls` has the volume, service, slot, node
+    // and state. An expected text that begins with "DATA", the last word of the header, is the
+    // first row.
     ctl(&manager, "cluster update --dispatcher-heartbeat 1s");
     let mut old = join("old");
     ctl(
@@ -76,6 +78,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let json = manager.ctl_json(&["volume", "ls"]);
     assert_eq!(json["volumes"][0]["copies"][0]["service"], "db", "{json}");
 
+    // A reader of its volume follows it.
     ctl(
         &manager,
         "service create --name backup --update-monitor 0s --mount source=data,target=/d,readonly backup:1",
@@ -90,7 +93,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     );
     assert_contains(&fails("node replace old new"), "is not down");
 
-    // At a terminal, a drain lists what cannot move and asks. A "no" changes nothing.
+    // At a terminal, a drain lists the three services that cannot move, and asks. A "no" changes
+    // nothing.
     ctl(
         &manager,
         "service create --name tied --update-monitor 0s --constraint node.hostname==old tied:1",
@@ -136,6 +140,8 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     );
     ctl(&manager, "node replace old new");
     wait_output(&manager, "volume ls", "db 1 old (removed) left behind");
+
+    // Releasing the copy that was left behind removes only its row.
     ctl(&manager, "volume release data --node old");
     wait_output(&manager, "volume ls", "DATA data db 1 new current");
     assert_contains(&fails("volume release other"), "volume other not found");
@@ -172,7 +178,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     ]);
     assert_contains(&output_text(&update), "two tasks will share volume data");
 
-    // Releasing the last copy deletes the record.
+    // Releasing the last copy deletes the record, so that only the header is left.
     ctl(&manager, "node rm --force new");
     let release = manager.ctl_output(&["volume", "release", "data", "--node", "new"]);
     assert_contains(
@@ -181,7 +187,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     );
     wait_output(&manager, "volume ls", "NODE DATA");
 
-    // A restore and a release both say when they lead back to an older copy.
+    // Pin the database to `a` and then move it to `b`, so that `a` keeps an older copy.
     let unpinned = humantime::format_rfc3339_nanos(SystemTime::now());
     let pin_to_a =
         "service update -d --update-order stop-first --constraint-add node.hostname==a db";
@@ -198,11 +204,14 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     );
     wait_output(&manager, "volume ls", "b current data db 1 a left behind");
 
+    // A restore of the pin to `a` says that it leaves the newer data behind.
     let restore = format!("history restore service/db --dry-run --at {before_move}");
     assert_contains(
         &ctl(&manager, &restore),
         "leaves volume data on node b behind",
     );
+
+    // A restore to before any pin stays on `b`, and says how to return to `a`.
     let restore = format!("history restore service/db --dry-run --at {unpinned}");
     wait_for("the restore names the way back", TIMEOUT, || {
         let output = ctl(&manager, &restore);
@@ -210,6 +219,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
         is_named.then_some(()).ok_or(output)
     });
 
+    // A release of the newer copy says that it leads back to the older one.
     ctl(&manager, "node rm --force b");
     let release = manager.ctl_output(&["volume", "release", "data", "--node", "b"]);
     assert_contains(

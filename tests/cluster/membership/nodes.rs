@@ -115,6 +115,7 @@ fn a_worker_outlives_the_manager_it_joined_through() {
 /// that a new node has the same hostname. The down node can be found by ID prefix, and pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
+    // A worker runs three tasks. A short heartbeat makes its loss show quickly.
     let manager = Swarmd::start(&[]);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let flags = ["--hostname=duplicate", "--executor=process"];
@@ -165,6 +166,7 @@ fn down_node_is_flagged_and_pruned() {
     assert!(hint.contains("1 down nodes share"), "{hint}");
     let inspection = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
     assert_eq!(inspection["id"], id.as_str());
+
     // The errors for a misspelled and for an ambiguous name both list the two candidates.
     for name in ["duplicatee", "duplicate"] {
         let output = manager.ctl_output(&["node", "rm", name]);
@@ -183,6 +185,8 @@ fn down_node_is_flagged_and_pruned() {
         live_id.as_str()
     );
     assert!(manager.ctl(&["node", "ls"]).contains("alpha"));
+
+    // This command returns only once the task runs on the node with that label.
     let create = [
         "service",
         "create",
@@ -286,6 +290,7 @@ mod slow {
         #[test]
         #[ignore = "slow: make soak"]
         fn frozen_leader_marks_no_node_down() {
+            // Three managers and two workers run a service, with a heartbeat every second.
             let mut managers = start_managers(3);
             let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
             managers[0].ctl(&set_heartbeat);
@@ -297,6 +302,8 @@ mod slow {
             let list_tasks = ["service", "ps", "web", "--quiet"];
             let tasks_before = managers[0].ctl(&list_tasks);
             let ids: Vec<String> = workers.iter().map(id_of).collect();
+
+            // Checks that a manager knows of no down worker. During an election it may not answer.
             let assert_up = |manager: &Swarmd| {
                 for id in &ids {
                     if let Ok(state) = state_of(manager, id) {

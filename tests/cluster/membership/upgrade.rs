@@ -232,6 +232,7 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn rollouts_pass_between_leaders_of_two_releases() {
+        // Start a manager of each version, and a worker for the tasks.
         let mut old = Swarmd::prepare(&[]);
         if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
             old.program = program.into();
@@ -246,7 +247,9 @@ mod slow {
         // Each version takes a turn at beginning the updates.
         for first in [0, 1] {
             make_leader(&mut nodes, first);
-            // The first update stays in its monitor period, and the second fails.
+
+            // Begin two updates, each with its service, flags and expected state. The first stays
+            // in its monitor period. The second fails, because "never" is not a time for `sleep`.
             let updates = [
                 (format!("slow{first}"), "--env-add RELEASE=2", "UPDATING"),
                 (
@@ -277,14 +280,15 @@ mod slow {
                 }
             }
 
+            // The other version takes over. It trusts the state of a task only once the worker has
+            // reconnected, which a new service proves.
             make_leader(&mut nodes, 1 - first);
-            // The leader trusts the state of a task only once its worker has reconnected.
             let probe = format!(
                 "service create --name probe{first} --constraint node.role==worker host sleep 100000"
             );
             wait_ctl(&nodes[1 - first], &probe, "");
 
-            // The other version has created no further task. Its rollback of a third revision
+            // Each service still has just its old and its new task. A rollback of a third revision
             // returns to the second if that has served, and otherwise to the first.
             for (name, ..) in &updates {
                 let ctl = |command: &str, expected: &str| {

@@ -158,7 +158,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let backup = info["path"].as_str().expect("path is a string").to_owned();
     let status = node.ctl_json(&["cluster", "status"]);
 
-    // Restore while the original cluster is still running.
+    // Restore while the original cluster is still running. A plain start is refused.
     let mut restored = Swarmd::prepare(&[]);
     restore(&backup, &restored, &[]);
     let output = restored.command().output().expect("swarmd runs");
@@ -341,7 +341,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     });
     assert!(backups.join("notes.txt").exists());
 
-    // After a restart, the next backup is due one interval after the newest existing one.
+    // Restart with an interval of an hour.
     node.flags.retain(|flag| flag != "1s");
     let interval = node
         .flags
@@ -354,6 +354,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         .expect("list the directory")
         .count();
     node.start_and_wait_ready();
+
+    // The next backup is due an hour after the newest existing one, so none is made at the start.
     let schedule = wait_for("the schedule", TIMEOUT, || {
         let status = node.ctl_json(&["cluster", "status"]);
         let schedule = status["backups"].clone();
@@ -854,6 +856,7 @@ fn invalid_backup_directory_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn managers_join_cluster_restored_from_follower_backup() {
+    // Start a leader and a follower.
     let first = Swarmd::start(&[]);
     let (address, token) = (first.remote(), first.token("manager"));
     let join = ["--join-addr", &address, "--join-token", &token];
@@ -925,7 +928,8 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         assert_eq!(config_names(&third).await.len(), 41);
     }
 
-    // Stop the follower first, so that nothing commits before the leader stops.
+    // Both managers have the same objects. Stop the follower first, so that nothing commits before
+    // the leader stops.
     third.stop();
     restored.kill();
     let (one, other) = (restored.state_dir(), third.state_dir());

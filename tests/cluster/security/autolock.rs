@@ -8,7 +8,7 @@ use crate::harness::{TIMEOUT, failure_stderr, scaled, wait_for};
 use crate::membership::leave::leave;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::HealthCheckRequest;
 use swarm_manager::api::types::health_check_response::ServingStatus;
@@ -131,6 +131,8 @@ impl SecretPatterns {
 /// Runs every key operation at trace level and checks that no secret is logged.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_manager_lifecycle_logs_no_secrets() {
+    // Start a manager whose CA key has a passphrase. `secrets` collects every key that it has had,
+    // and `log` its output across restarts.
     let passphrase = "needle-of-the-root";
     let mut node = Swarmd::prepare(&["--log-level", "trace"]);
     let variables = [("SWARM_ROOT_CA_PASSPHRASE", passphrase)];
@@ -145,7 +147,6 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let id = id_of(&node);
 
     // Locking encrypts the key file and rotates the data key, which was stored in plaintext.
-    let started = Instant::now();
     node.ctl(&["cluster", "update", "--autolock"]);
     let key = fetch_unlock_key(&node, &[]);
     secrets.add("the unlock key", key.as_bytes());
@@ -160,12 +161,10 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
             Err(key_file_text(&node).lines().take(5).collect())
         }
     });
-    eprintln!(
-        "locked, with another data key, after {:?}",
-        started.elapsed()
-    );
     let locked_dek = data_keys(&node, Some(&key)).current.expect("a data key");
     secrets.add("the second data key", locked_dek.as_bytes());
+
+    // The running manager reports its passphrase, and needs no unlocking.
     let text = node.ctl(&["cluster", "status"]);
     assert!(text.contains("CA key:     under the passphrase"), "{text}");
     let output = unlock(&node, &key.text());
@@ -184,7 +183,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(node.ctl(&["cluster", "status"]).contains("swarmctl unlock"));
     assert!(failure_stderr(&node.ctl_output(&["node", "ls"])).contains(LOCKED));
 
-    // It fails its health check, and leaves the swarm only by force.
+    // It fails its health check.
     let request = HealthCheckRequest {
         service: "ControlAPI".into(),
     };
@@ -193,13 +192,15 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         health.expect("health check").into_inner().status(),
         ServingStatus::NotServing
     );
+
+    // It leaves the swarm only by force.
     let error = failure_stderr(&leave(&node, &[]));
     assert!(
         error.contains("locked") && error.contains("--force"),
         "{error}"
     );
 
-    // A malformed key, a wrong key, then the correct key.
+    // A malformed key and a wrong key are refused. The correct key unlocks the same node.
     assert!(failure_stderr(&unlock(&node, "SWMKEY")).contains("invalid key string"));
     let wrong_key = UnlockKey::generate().expect("generate a key");
     let error = failure_stderr(&unlock(&node, &wrong_key.text()));
@@ -210,7 +211,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert_eq!(id_of(&node), id);
     node.ctl(&["service", "ls"]);
 
-    // A wrong key fails startup. The key can also come from a command.
+    // A start with a wrong key fails.
     log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
     let output = node
@@ -220,6 +221,8 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let error = failure_stderr(&output.expect("swarmd runs"));
     assert!(error.contains("the unlock key is wrong"), "{error}");
     log.extend(error.lines().map(str::to_owned));
+
+    // The next start gets the key from a command.
     let [_, file] = write_unlock_key(&node, &key);
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
     node.flags.extend(flags);
@@ -324,6 +327,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
             Ok(())
         }
     });
+
+    // Lock the cluster again, with a third key.
     let third_key = enable_autolock(&nodes);
 
     // Demotion decrypts the key file, because autolock applies only to managers.
@@ -337,8 +342,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         }
     });
 
-    // Lose quorum and force a new cluster. A start with a wrong key fails, and one without a key
-    // waits for `swarmctl unlock`.
+    // Lose the quorum. Forcing a new cluster fails with a former key.
     nodes[1].kill();
     nodes[0].kill();
     let before = key_file_text(&nodes[0]);
@@ -350,6 +354,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .output();
     assert!(failure_stderr(&output.expect("swarmd runs")).contains("the unlock key is wrong"));
 
+    // A dry run accepts the current key, and leaves the key file as it is.
     let mut dry_run = survivor.command();
     dry_run
         .arg("--dry-run")
@@ -362,6 +367,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     );
     assert_eq!(key_file_text(&survivor), before);
 
+    // Without a key, the recovery waits for `swarmctl unlock`. It keeps the key and the data.
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let unlocked = unlock(&survivor, &third_key.text());
@@ -377,7 +383,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert!(is_locked_with(&survivor, &third_key));
     assert!(survivor.ctl(&["config", "ls"]).contains("kept"));
 
-    // Restoring and starting a backup needs the manager's unlock key.
+    // Restoring a backup needs the manager's unlock key.
     let backups = survivor.dir.path().join("backups");
     survivor.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
     let mut backup = std::fs::read_dir(&backups).expect("list the directory");
@@ -400,6 +406,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
     let flags = write_unlock_key(&restored, &third_key);
     let output = restore(&flags);
     assert!(output.status.success(), "{output:?}");
+
+    // The restored manager starts with that key, and stays locked with it.
     survivor.kill();
     restored.flags.extend(flags);
     restored.flags.push("--force-new-cluster".to_owned());

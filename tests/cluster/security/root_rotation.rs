@@ -46,6 +46,7 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
 /// Afterwards, all nodes reconnect under the new root.
 #[test]
 fn root_rotation_survives_failures() {
+    // The cluster has five nodes: three managers and two workers.
     let mut managers = start_managers(3);
     let leader = leader_of(&managers);
     let other = (leader + 1) % 3;
@@ -62,6 +63,8 @@ fn root_rotation_survives_failures() {
     managers[leader].kill();
     managers[leader].start_and_wait_ready();
     wait_pending_nodes(&managers[other], 1);
+
+    // The rotation waits for that node, so the old root and token stay in use.
     let ca_status = managers[other].ctl(&["ca", "show"]);
     let offline_id = id_of(&offline_worker);
     assert!(
@@ -78,11 +81,12 @@ fn root_rotation_survives_failures() {
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("4 of 5 nodes rotated"), "{error}");
 
-    // Abort, then rotate to a supplied root. Nodes that already switched must switch again.
+    // Abort the rotation.
     managers[leader].ctl(&["ca", "abort"]);
     let ca_status = managers[other].ctl_json(&["ca", "show"]);
     assert!(ca_status["rotation"].is_null(), "{ca_status}");
 
+    // Rotate to a supplied root instead. The nodes that have already switched must switch again.
     let supplied_root = RootCa::generate(SystemTime::now()).expect("generate a root CA");
     let (certificate, key) = supplied_root.signing_pem().expect("the root has a key");
     let write_file = |name: &str, content: &[u8]| {
@@ -111,7 +115,7 @@ fn root_rotation_survives_failures() {
     }
     assert_ne!(managers[other].token("worker"), old_token);
 
-    // All nodes reconnect under the new root, and a new node joins.
+    // All nodes reconnect under the new root, and a sixth node joins.
     for manager in &mut managers {
         manager.kill();
         manager.start_and_wait_ready();

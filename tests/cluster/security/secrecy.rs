@@ -45,7 +45,8 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     let mut nodes = [first, second];
     wait_converged(&nodes);
 
-    // The errors of these tasks quote their command, in doctor's findings and in the log.
+    // Put a needle into every place that can hold a secret, fake the journal, and collect the
+    // generated keys: two join tokens, a further token and the unlock key.
     let keys = sh(
         &nodes[0],
         r#"exec 3>&1 >/dev/null
@@ -63,6 +64,8 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
             grep -o 'SWM[^ ]*' | sed 's/.*-//' >&3"#,
     );
     assert!(keys.lines().count() >= 4, "{keys}");
+
+    // The errors of these tasks quote their command, in doctor's findings and in the log.
     wait_for("doctor quotes both errors", TIMEOUT, || {
         let text = output_text(&nodes[0].ctl_output(&["doctor"]));
         let has_both = text.contains("needle-argument") && text.contains("needle-release");

@@ -136,9 +136,12 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
     if !engine_available() {
         return;
     }
+
+    // Each CLI gets a manager of its own.
     let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);
 
-    // Each command line must store the same spec through both CLIs.
+    // Each line of `COMMANDS` must store the same spec through both CLIs. An update applies to the
+    // service that was created last.
     let (mut service, mut differences) = (String::new(), String::new());
     let lines = COMMANDS
         .lines()

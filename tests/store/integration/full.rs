@@ -123,6 +123,7 @@ fn key_rotation_resumes_after_full_disk() {
         return;
     };
 
+    // Store 200 configs on the small disk.
     let path = temp.path().join("state");
     let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     let mut member = open_member(&path, &ring);
@@ -164,8 +165,8 @@ fn key_rotation_resumes_after_full_disk() {
             "{phase:?}"
         );
 
+        // With space again, a retry completes the rotation without reopening the stores.
         disk.remove_filler();
-        // Retry without reopening the stores, until the rotation completes.
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while keys.deks().rotation_due() {
             let retry = rotate(&keys, &store, &log, &mut |_| ControlFlow::Continue(()));

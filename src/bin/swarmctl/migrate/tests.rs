@@ -282,6 +282,7 @@ fn revert_finds_revocations_that_engines_would_ignore() {
 
 #[test]
 fn revert_names_the_stack_settings_that_engines_would_ignore() {
+    // Returns a service with one label. Only the presence of the label matters, not its value.
     let service = |name: &str, label: &str, mode, container| {
         let mut service = Service::default();
         let spec = service.spec.get_or_insert_default();
@@ -293,7 +294,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         service
     };
 
-    // Each service uses a feature that Engines lack.
+    // This container has a secret and a local volume, which Engines treat differently.
     let mut container = ContainerSpec::default();
     container.secrets.push(SecretReference::default());
     container.mounts.push(Mount {
@@ -316,6 +317,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         .job_iteration
         .get_or_insert_default();
 
+    // `api` has dependencies, and is also stopped.
     let mut stopped = service(
         "api",
         "swarmmanager.after",
@@ -324,6 +326,7 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     );
     swarm_manager::api::stack::set_stopped(stopped.spec.get_or_insert_default(), true);
 
+    // The cluster uses each feature that Engines lack.
     let inventory = Inventory {
         services: vec![
             held,

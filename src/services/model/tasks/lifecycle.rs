@@ -260,6 +260,7 @@ mod tests {
 
     #[test]
     fn new_task_copies_service_spec() {
+        // The cluster has a default log driver, and the service has a label and an endpoint.
         let cluster = Cluster {
             spec: Some(ClusterSpec {
                 task_defaults: Some(TaskDefaults {
@@ -284,7 +285,7 @@ mod tests {
         };
 
         // A new task has its service's spec, and the cluster's default log driver.
-        let task = factory.new_task(&service, 3, "");
+        let task = factory.new_task(&service, /* slot */ 3, /* node_id */ "");
         let spec = service.spec.clone().unwrap_or_default();
         assert!(crate::api::ids::is_valid_id(&task.id));
         assert_eq!((observed_state(&task), task.desired_state), (NEW, RUNNING));

@@ -1239,7 +1239,8 @@ mod tests {
                 })
                 .collect();
 
-            // Initially: all tasks from ASSIGNED on, and the dependencies of live tasks.
+            // At first, the node gets all tasks from ASSIGNED on, and the dependencies of the live
+            // ones. A change reads "+task t1" for an update and "-task t1" for a removal.
             tasks.iter().for_each(|task| {
                 update(&mut set, task);
             });

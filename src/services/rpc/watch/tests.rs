@@ -238,7 +238,8 @@ async fn filters_select_objects() {
     )
     .await;
 
-    // Each watch delivers only the object that matches its kind and all its filters.
+    // Each watch delivers only the object that matches its kind and all its filters. `annotations`
+    // indexes an object's name under the custom key "tag".
     let tag = SelectByCustom {
         index: "tag".into(),
         value: "d".into(),

@@ -114,6 +114,7 @@ mod counted {
         let mut last = 20;
         let mut synced_wal = (PathBuf::new(), 0);
         let (mut torn, mut replayed) = (0, 0);
+
         for round in 0..scaled(500) as u64 {
             // Write some entries, and perhaps do one kind of maintenance.
             for _ in 0..random.random_range(1..50) {
@@ -140,10 +141,11 @@ mod counted {
             copy_dir(temp.path(), copy.path());
             apply(&stores, last + 1);
 
-            let file = location.file.strip_prefix(temp.path()).unwrap();
             // In the copy, keep only the first bytes of that entry's write to the raft log.
+            let file = location.file.strip_prefix(temp.path()).unwrap();
             let written = random.random_range(0..200);
             set_len(&copy.path().join(file), location.offset + written);
+
             // Also drop a random amount of the unsynced tail of RocksDB's WAL.
             let (name, bytes) = newest_wal(copy.path());
             let synced_bytes = if name == synced_wal.0 {
@@ -177,6 +179,7 @@ mod counted {
             last += 1;
         }
 
+        // The rounds must have included a torn entry, and a database that was behind the log.
         assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
     }
 }

@@ -56,7 +56,8 @@ async fn external_ca_signs_node_certificates() {
 #[tokio::test]
 async fn transient_failures_are_retried() {
     let (fixture, external) = with_external_ca().await;
-    // Four more requests than the 16 that fit into one batch.
+
+    // Twenty nodes ask for a renewal, four more than the 16 that fit into one batch.
     for number in 0..20 {
         let id = format!("node{number:02}");
         let node = Node {
@@ -90,12 +91,14 @@ async fn transient_failures_are_retried() {
         (0..20).filter(is_issued).collect::<Vec<_>>()
     };
 
+    // The external CA answers the first batch with an HTTP error.
     external.set_behavior(Behavior::Fails(500));
     let start = Now::system();
     let work = signing.plan(start).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
-    // One batch of 16 fails. The other four requests are deferred too, to spare the external CA.
+
+    // All requests are retried after 10 s. The four that were not tried wait too, to spare the CA.
     assert_eq!(issued_node_numbers().len(), 0);
     assert_eq!(external.requests().len(), 16);
     assert!(signing.plan(Now::system()).is_none());
@@ -113,6 +116,8 @@ async fn transient_failures_are_retried() {
     signing.settle(outcome, later);
     // Nodes that were not tried go first.
     assert!(issued_node_numbers().ends_with(&[16, 17, 18, 19]));
+
+    // The next batch finishes the rest.
     let work = signing.plan(later).unwrap();
     SigningLoop::perform(store.clone(), work).await.unwrap();
     assert_eq!(issued_node_numbers().len(), 20);

@@ -38,6 +38,7 @@ async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode,
 
 #[tokio::test]
 async fn removed_node_is_listed_and_restored() {
+    // A worker joins.
     let server = ListeningCa::new().await;
     let fixture = &server.fixture;
     let control = control(fixture);
@@ -45,6 +46,7 @@ async fn removed_node_is_listed_and_restored() {
     let security = server.join(dir.path(), &server.worker_token).await.unwrap();
     let credentials = security.current();
     let id = credentials.node_id().to_owned();
+
     let renew = || async {
         let managers = Address::tcp(&server.address);
         let (root, credential) = (
@@ -65,7 +67,7 @@ async fn removed_node_is_listed_and_restored() {
         .await;
     renew().await.unwrap();
 
-    // Removal is recorded and prevents renewal.
+    // The removal is listed with its time and its user. Times may be off by a minute in a slow run.
     let before = Clock::system().unix_secs();
     remove(&control, &id).await;
     let listed = list_removed(&control).await;
@@ -84,6 +86,8 @@ async fn removed_node_is_listed_and_restored() {
         ..listed[0].clone()
     };
     assert_eq!(listed[0], expected);
+
+    // A removed node cannot renew.
     let error = renew().await.unwrap_err().to_string();
     assert!(error.contains("join token"), "{error}");
 
@@ -99,6 +103,8 @@ async fn removed_node_is_listed_and_restored() {
     );
     let renewed = renew().await.unwrap();
     assert_eq!(renewed.role, Role::Worker);
+
+    // It can be restored only once.
     let again = restore(&control, &id).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound);
 

@@ -142,7 +142,7 @@ async fn renews_thirty_nodes_per_batch() {
     }
     let before: Vec<_> = ids[..3].iter().map(|id| fixture.node(id)).collect();
 
-    // A rotation asks one batch of nodes to renew.
+    // A rotation asks one batch of nodes to renew. `step` returns whether it had work to do.
     let mut stepper = RotationStepper::new(&fixture);
     assert!(!stepper.step().await, "there is no rotation");
     let first = fixture.start_rotation().await;
@@ -178,7 +178,8 @@ async fn renews_thirty_nodes_per_batch() {
     assert!(fixture.stored_root().root_rotation.is_some());
     let (cluster, nodes) = cluster_and_nodes(&fixture);
     let progress = Progress::of(&cluster, &nodes).unwrap();
-    assert_eq!((progress.nodes, progress.rotated()), (63, 62));
+    assert_eq!(progress.nodes, 63);
+    assert_eq!(progress.rotated(), 62);
     assert_eq!(progress.pending[0].node_id, ids[0]);
 
     // Removing the last pending node completes the rotation immediately.
@@ -194,7 +195,8 @@ async fn renews_thirty_nodes_per_batch() {
         (&root.ca_cert, &root.ca_key),
         (&second.ca_cert, &second.ca_key)
     );
-    assert_eq!((root.root_rotation, root.last_forced_rotation), (None, 2));
+    assert_eq!(root.root_rotation, None);
+    assert_eq!(root.last_forced_rotation, 2, "two rotations were started");
     assert!(!stepper.step().await);
 }
 
@@ -244,7 +246,8 @@ async fn progress_explains_pending_nodes() {
     };
     let old_issuer = || Some(NodeTlsInfo::default());
 
-    // Store one node for each reason, in the order of `expected` below.
+    // Store one node for each reason, in the order of `expected` below. The hostname hints at the
+    // reason. Only an old Engine describes itself without TLS information.
     for (id, description, status, certificate) in [
         ("a", None, Status::Unknown, State::Issued),
         (
@@ -417,7 +420,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let client = connect(&address, TransportSecurity::node(&worker.security));
     let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
 
-    // All nodes renew, which ends the rotation and replaces the root and the tokens.
+    // The rotation ends once all nodes have renewed.
     let ca_manager = JoinedNode::register_ca_manager(fixture).await;
     for node in [&worker, &manager] {
         node.renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])
@@ -431,6 +434,8 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
         .renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])
         .await;
     assert!(stepper.step().await);
+
+    // The end of the rotation has replaced the root and the tokens.
     let new = fixture.stored_root();
     assert_eq!(served_root(&server).await, next.ca_cert);
     let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
@@ -438,8 +443,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let digest = crate::identity::pki::cert::sha256(&next.ca_cert);
     assert_eq!(JoinToken::parse(&tokens.worker).unwrap().digest, digest);
 
-    // Neither node has seen the rotation end, so neither can verify new certificates. The worker
-    // fetches the root. The manager fails, because it learns the root through raft.
+    // Wait until the CA signs with the new root alone.
     let signer_reloaded = async {
         let csr = new_csr();
         loop {
@@ -456,6 +460,9 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     tokio::time::timeout(TIMEOUT, signer_reloaded)
         .await
         .unwrap();
+
+    // Neither node has seen the rotation end, so neither can verify new certificates. The worker
+    // fetches the root. The manager fails, because it learns the root through raft.
     worker.renew(&server).await.unwrap();
     assert_eq!(worker.root_file(), next.ca_cert);
     assert_eq!(X509::parse_bundle(&worker.chain()).unwrap().len(), 1);

@@ -604,7 +604,8 @@ async fn object_older_than_the_history_can_go_back_to_its_first_spec() {
 #[tokio::test]
 async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
     for is_purged in [true, false] {
-        // The history takes a secret's value only when the secret is removed.
+        // The history takes the value of the secret `key` only when that is removed, and keeps it
+        // for a day. "needle-auth" is the service's registry credential.
         let f = Fixture::new();
         f.deploy_shop().await;
         assert!(!f.history_holds(VALUE) && !f.history_holds(b"needle-auth"));
@@ -617,19 +618,17 @@ async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
             object: "key".into(),
             ..Default::default()
         };
-        let offline = f.store.view(|view| query::diff(view, &request, true));
+        let offline = f
+            .store
+            .view(|view| query::diff(view, &request, /* show_secrets */ true));
         assert!(contains(&offline.unwrap().encode_to_vec(), VALUE));
         let diff = ok(f.control.get_history_diff(Request::new(request)).await);
         assert!(!contains(&diff.encode_to_vec(), VALUE));
-        assert!(!contains(
-            &f.undo(RestoreHistoryRequest {
-                dry_run: true,
-                ..shop()
-            })
-            .await
-            .encode_to_vec(),
-            VALUE
-        ));
+        let dry_run = RestoreHistoryRequest {
+            dry_run: true,
+            ..shop()
+        };
+        assert!(!contains(&f.undo(dry_run).await.encode_to_vec(), VALUE));
 
         // Nor can a client read the history's rows as resources.
         for row in f.all::<Resource>() {

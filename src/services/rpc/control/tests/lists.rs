@@ -79,8 +79,13 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     env.put([worker, manager, pending, without_description])
         .await;
 
+    // Checks the IDs of the nodes that pass a filter.
+    let check = async |filter: &dyn Fn(&mut list_nodes_request::Filters), expected: &str| {
+        assert_eq!(list_node_ids(&env, filter).await, expected);
+    };
+
     // Results follow the order of the filter's values, then the index, so not always the IDs.
-    assert_eq!(list_node_ids(&env, |_| {}).await, "a1 b2 c3 d4");
+    check(&|_| {}, "a1 b2 c3 d4").await;
     let without_filters = Request::new(ListNodesRequest { filters: None });
     assert_eq!(
         ok(Control::list_nodes(&env.control, without_filters).await)
@@ -90,77 +95,38 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     );
 
     // Name filters are case-sensitive, although the index is not.
-    assert_eq!(
-        list_node_ids(&env, |f| f.names = strings(&["Beta"])).await,
-        "b2"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.names = strings(&["beta"])).await,
-        ""
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.names = strings(&["beta2", "alpha"])).await,
-        "c3 a1"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.name_prefixes = strings(&["b", "B"])).await,
-        "b2 c3"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.name_prefixes = strings(&[""])).await,
-        "a1 b2 c3"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.id_prefixes = strings(&["a", "d", "x"])).await,
-        "a1 d4"
-    );
+    check(&|f| f.names = strings(&["Beta"]), "b2").await;
+    check(&|f| f.names = strings(&["beta"]), "").await;
+    check(&|f| f.names = strings(&["beta2", "alpha"]), "c3 a1").await;
+    check(&|f| f.name_prefixes = strings(&["b", "B"]), "b2 c3").await;
+    check(&|f| f.name_prefixes = strings(&[""]), "a1 b2 c3").await;
+    check(&|f| f.id_prefixes = strings(&["a", "d", "x"]), "a1 d4").await;
 
     // Engine labels and node labels have separate filters. An empty value matches any value.
-    assert_eq!(
-        list_node_ids(&env, |f| f.labels = map(&[("disk", "hdd")])).await,
-        "a1"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.labels = map(&[("disk", "")])).await,
-        "a1 b2"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.labels = map(&[("zone", "")])).await,
-        ""
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.node_labels = map(&[("disk", "")])).await,
-        "c3"
-    );
-    assert_eq!(
-        list_node_ids(&env, |f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")])).await,
-        ""
-    );
+    check(&|f| f.labels = map(&[("disk", "hdd")]), "a1").await;
+    check(&|f| f.labels = map(&[("disk", "")]), "a1 b2").await;
+    check(&|f| f.labels = map(&[("zone", "")]), "").await;
+    check(&|f| f.node_labels = map(&[("disk", "")]), "c3").await;
+    check(&|f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")]), "").await;
     let both = |f: &mut list_nodes_request::Filters| {
         f.labels = map(&[("disk", "")]);
         f.node_labels = map(&[("zone", "1")]);
     };
-    assert_eq!(list_node_ids(&env, both).await, "b2");
+    check(&both, "b2").await;
 
     // A node must match one of the roles and one of the memberships.
     let (worker, manager) = (NodeRole::Worker as i32, NodeRole::Manager as i32);
-    assert_eq!(list_node_ids(&env, |f| f.roles = vec![manager]).await, "b2");
-    assert_eq!(
-        list_node_ids(&env, |f| f.roles = vec![manager, worker]).await,
-        "b2 a1 c3 d4"
-    );
+    check(&|f| f.roles = vec![manager], "b2").await;
+    check(&|f| f.roles = vec![manager, worker], "b2 a1 c3 d4").await;
     // An unknown role matches nothing.
-    assert_eq!(list_node_ids(&env, |f| f.roles = vec![7]).await, "");
+    check(&|f| f.roles = vec![7], "").await;
     let accepted = node_spec::Membership::Accepted as i32;
-    assert_eq!(
-        list_node_ids(&env, |f| f.memberships = vec![accepted]).await,
-        "a1 b2"
-    );
+    check(&|f| f.memberships = vec![accepted], "a1 b2").await;
     let accepted_workers = |f: &mut list_nodes_request::Filters| {
         f.roles = vec![worker];
         f.memberships = vec![accepted];
     };
-    assert_eq!(list_node_ids(&env, accepted_workers).await, "a1");
+    check(&accepted_workers, "a1").await;
 }
 
 /// Returns the space-separated IDs of the matching tasks.
@@ -236,62 +202,32 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     .await;
     let id = service.id.as_str();
 
-    assert_eq!(list_task_ids(&env, |_| {}).await, "t1 t2 t3 u1");
+    // Checks the IDs of the tasks that pass a filter.
+    let check = async |filter: &dyn Fn(&mut list_tasks_request::Filters), expected: &str| {
+        assert_eq!(list_task_ids(&env, filter).await, expected);
+    };
+
+    // Without a filter, all tasks are listed.
+    check(&|_| {}, "t1 t2 t3 u1").await;
 
     // A task without a name of its own is named `service.slot.id`, or `service.node.id` in slot 0.
-    assert_eq!(
-        list_task_ids(&env, |f| f.names = strings(&["own"])).await,
-        "u1"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.names = strings(&["Web.1.t1", "Web.n2.t2"])).await,
-        "t1 t2"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.names = strings(&["web.1.t1"])).await,
-        ""
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.name_prefixes = strings(&["Web."])).await,
-        "t1 t3 t2"
-    );
+    check(&|f| f.names = strings(&["own"]), "u1").await;
+    check(&|f| f.names = strings(&["Web.1.t1", "Web.n2.t2"]), "t1 t2").await;
+    check(&|f| f.names = strings(&["web.1.t1"]), "").await;
+    check(&|f| f.name_prefixes = strings(&["Web."]), "t1 t3 t2").await;
 
     // A task matches a filter if it matches any of its values. Labels are those of its service.
-    assert_eq!(
-        list_task_ids(&env, |f| f.id_prefixes = strings(&["t", "u"])).await,
-        "t1 t2 t3 u1"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.labels = map(&[("tier", "front")])).await,
-        "t1 t2 t3"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.service_ids = strings(&[id])).await,
-        "t1 t2 t3"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.service_ids = strings(&[id, "gone"])).await,
-        "t1 t2 t3 u1"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.node_ids = strings(&["n1"])).await,
-        "t1 u1"
-    );
+    check(&|f| f.id_prefixes = strings(&["t", "u"]), "t1 t2 t3 u1").await;
+    check(&|f| f.labels = map(&[("tier", "front")]), "t1 t2 t3").await;
+    check(&|f| f.service_ids = strings(&[id]), "t1 t2 t3").await;
+    check(&|f| f.service_ids = strings(&[id, "gone"]), "t1 t2 t3 u1").await;
+    check(&|f| f.node_ids = strings(&["n1"]), "t1 u1").await;
 
     // Unlike names, runtimes ignore case.
-    assert_eq!(
-        list_task_ids(&env, |f| f.runtimes = strings(&["container"])).await,
-        "t1 t2"
-    );
-    assert_eq!(
-        list_task_ids(&env, |f| f.runtimes = strings(&["custom"])).await,
-        "t3"
-    );
+    check(&|f| f.runtimes = strings(&["container"]), "t1 t2").await;
+    check(&|f| f.runtimes = strings(&["custom"]), "t3").await;
     let shutdown = TaskState::Shutdown as i32;
-    assert_eq!(
-        list_task_ids(&env, |f| f.desired_states = vec![shutdown]).await,
-        "t3"
-    );
+    check(&|f| f.desired_states = vec![shutdown], "t3").await;
 
     // A task must match all filters.
     let on_n2 = |f: &mut list_tasks_request::Filters| {
@@ -299,10 +235,10 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         f.node_ids = strings(&["n2"]);
         f.desired_states = vec![TaskState::Running as i32];
     };
-    assert_eq!(list_task_ids(&env, on_n2).await, "t2");
+    check(&on_n2, "t2").await;
 
     // Neither the outdated task nor the one without a service is up to date.
-    assert_eq!(list_task_ids(&env, |f| f.up_to_date = true).await, "t1 t2");
+    check(&|f| f.up_to_date = true, "t1 t2").await;
 }
 
 #[tokio::test]

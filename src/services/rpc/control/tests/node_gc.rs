@@ -83,7 +83,7 @@ async fn down_workers_expire_if_retention_is_set() {
     ])
     .await;
 
-    // By default, no node expires.
+    // By default, no node expires, not even after 61 minutes.
     let mut after_retention = time::now();
     after_retention.seconds += 61 * 60;
     sweep(&env.store, &*env.group, after_retention)

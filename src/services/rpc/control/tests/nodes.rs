@@ -355,7 +355,8 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     });
     env.put([with_certificate, node("n2", Worker, Down)]).await;
 
-    // The cluster has earlier revocations, and the node has both live and ended tasks.
+    // The cluster has earlier revocations, named after their expiry. The node has both live and
+    // ended tasks.
     env.put([Cluster {
         blacklisted_certificates: [
             revocation("future", Some(DAY)),
@@ -387,28 +388,19 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     );
 
     // Only the live tasks of the removed node are orphaned.
-    let states: Vec<_> = [
-        "running",
-        "new",
-        "attachment",
-        "complete",
-        "failed",
-        "elsewhere",
-    ]
-    .into_iter()
-    .map(|id| env.get::<Task>(id).unwrap().status.clone().unwrap())
-    .collect();
-    for orphaned in &states[..3] {
-        assert_eq!(orphaned.state, TaskState::Orphaned as i32);
+    let status_of = |id: &str| env.get::<Task>(id).unwrap().status.clone().unwrap();
+    for id in ["running", "new", "attachment"] {
+        let status = status_of(id);
+        assert_eq!(status.state(), TaskState::Orphaned, "{id}");
         assert_eq!(
-            orphaned.message,
+            status.message,
             "Task belonged to a node that has been deleted"
         );
-        assert!(orphaned.timestamp.is_some());
+        assert!(status.timestamp.is_some());
     }
-    let untouched: Vec<i32> = states[3..].iter().map(|status| status.state).collect();
-    let expected = [TaskState::Complete, TaskState::Failed, TaskState::Running];
-    assert_eq!(untouched, expected.map(|state| state as i32));
+    assert_eq!(status_of("complete").state(), TaskState::Complete);
+    assert_eq!(status_of("failed").state(), TaskState::Failed);
+    assert_eq!(status_of("elsewhere").state(), TaskState::Running);
 
     // The node's certificate is revoked until it expires.
     let cluster = env.get::<Cluster>("cluster").unwrap();

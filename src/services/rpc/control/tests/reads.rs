@@ -52,65 +52,27 @@ async fn existing_objects_are_found() {
     let env = Fixture::new();
     let id = || "known".to_owned();
 
-    // Store an object of every kind under the same ID.
-    env.put([Node {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Task {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Service {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Network {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Cluster {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Secret {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Config {
-        id: id(),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Extension {
-        id: id(),
-        annotations: named("kind"),
-        ..Default::default()
-    }])
-    .await;
-    env.put([Resource {
-        id: id(),
-        kind: "kind".into(),
-        ..Default::default()
-    }])
-    .await;
+    // Store an object of every kind under the same ID, with only the fields that it must have.
+    macro_rules! put {
+        ($kind:ident $(, $field:ident: $value:expr)?) => {
+            env.put([$kind { id: id(), $($field: $value,)? ..Default::default() }]).await
+        };
+    }
+    put!(Node);
+    put!(Task);
+    put!(Service);
+    put!(Network);
+    put!(Cluster);
+    put!(Secret);
+    put!(Config);
+    put!(Extension, annotations: named("kind"));
+    put!(Resource, kind: "kind".into());
     let driver = Some(Driver::default());
-    let spec = Some(VolumeSpec {
+    let spec = VolumeSpec {
         driver,
         ..Default::default()
-    });
-    env.put([Volume {
-        id: id(),
-        spec,
-        ..Default::default()
-    }])
-    .await;
+    };
+    put!(Volume, spec: Some(spec));
 
     // Every `Get` method finds its own.
     for (method, outcome) in call_every_get(&env, "known").await {

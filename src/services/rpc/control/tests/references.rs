@@ -1,6 +1,6 @@
 //! Tests of a service's references to secrets and configs.
 
-use super::service_specs::{Case, assert_create_outcomes};
+use super::service_specs::{Case, assert_create_outcomes, create_modified};
 use super::*;
 
 /// Returns a reference that mounts a secret at `file`.
@@ -61,169 +61,128 @@ async fn setup() -> Fixture {
 
 #[tokio::test]
 async fn secret_references_are_validated() {
-    fn set_refs(spec: &mut ServiceSpec, references: &[SecretReference]) {
-        container_mut(spec).secrets = references.to_vec();
-    }
     let env = setup().await;
     let conflict = "InvalidArgument: secret references 'secret-s";
-    let cases: &[Case] = &[
+
+    // Each case has a service's references, and the start of the answer to its creation.
+    let cases: &[(&[SecretReference], &str)] = &[
         // The ID and the name must belong to the same stored secret.
+        (&[secret_file("s1", "secret-s1", "f")], "OK"),
         (
-            |s| set_refs(s, &[secret_file("s1", "secret-s1", "f")]),
-            "OK",
-        ),
-        (
-            |s| set_refs(s, &[secret_file("s9", "b", "f")]),
+            &[secret_file("s9", "b", "f")],
             "InvalidArgument: secret not found: b",
         ),
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[secret_file("s9", "b", "f"), secret_file("s1", "c", "g")],
-                )
-            },
+            &[secret_file("s9", "b", "f"), secret_file("s1", "c", "g")],
             "InvalidArgument: secrets not found: b, c",
         ),
         (
-            |s| set_refs(s, &[secret_file("s1", "secret-s2", "f")]),
+            &[secret_file("s1", "secret-s2", "f")],
             "InvalidArgument: secret not found: secret-s2",
         ),
         // A reference needs an ID, a name and a file.
         (
-            |s| set_refs(s, &[secret_file("", "secret-s1", "f")]),
+            &[secret_file("", "secret-s1", "f")],
             "InvalidArgument: malformed secret reference",
         ),
         (
-            |s| set_refs(s, &[secret_file("s1", "", "f")]),
+            &[secret_file("s1", "", "f")],
             "InvalidArgument: malformed secret reference",
         ),
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[SecretReference {
-                        target: None,
-                        ..secret_file("s1", "secret-s1", "")
-                    }],
-                )
-            },
+            &[SecretReference {
+                target: None,
+                ..secret_file("s1", "secret-s1", "")
+            }],
             "InvalidArgument: malformed secret reference, no target provided",
         ),
         (
-            |s| set_refs(s, &[secret_file("s1", "secret-s1", "")]),
+            &[secret_file("s1", "secret-s1", "")],
             "InvalidArgument: malformed secret reference, invalid target file name",
         ),
         // Two references cannot share a file, but one secret can have two files.
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[
-                        secret_file("s1", "secret-s1", "f"),
-                        secret_file("s2", "secret-s2", "f"),
-                    ],
-                )
-            },
+            &[
+                secret_file("s1", "secret-s1", "f"),
+                secret_file("s2", "secret-s2", "f"),
+            ],
             conflict,
         ),
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[
-                        secret_file("s1", "secret-s1", "f"),
-                        secret_file("s1", "secret-s1", "f"),
-                    ],
-                )
-            },
+            &[
+                secret_file("s1", "secret-s1", "f"),
+                secret_file("s1", "secret-s1", "f"),
+            ],
             conflict,
         ),
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[
-                        secret_file("s1", "secret-s1", "f"),
-                        secret_file("s1", "secret-s1", "g"),
-                    ],
-                )
-            },
+            &[
+                secret_file("s1", "secret-s1", "f"),
+                secret_file("s1", "secret-s1", "g"),
+            ],
             "OK",
         ),
         // A file may lie outside the directory of the secrets.
-        (
-            |s| set_refs(s, &[secret_file("s1", "secret-s1", "../x")]),
-            "OK",
-        ),
+        (&[secret_file("s1", "secret-s1", "../x")], "OK"),
     ];
-    assert_create_outcomes(&env, cases).await;
+
+    for (references, expected) in cases {
+        let mount = |spec: &mut ServiceSpec| container_mut(spec).secrets = references.to_vec();
+        let outcome = create_modified(&env, mount).await;
+        assert!(outcome.starts_with(expected), "{references:?}: {outcome}");
+    }
 }
 
 #[tokio::test]
 async fn config_references_are_validated() {
-    fn set_refs(spec: &mut ServiceSpec, references: &[ConfigReference]) {
-        container_mut(spec).configs = references.to_vec();
-    }
     let env = setup().await;
-    let cases: &[Case] = &[
+
+    // Each case has a service's references, and the start of the answer to its creation.
+    let cases: &[(&[ConfigReference], &str)] = &[
         // The ID and the name must belong to the same stored config.
+        (&[config_file("c1", "config-c1", "f")], "OK"),
         (
-            |s| set_refs(s, &[config_file("c1", "config-c1", "f")]),
-            "OK",
-        ),
-        (
-            |s| set_refs(s, &[config_file("c9", "b", "f")]),
+            &[config_file("c9", "b", "f")],
             "InvalidArgument: config not found: b",
         ),
         (
-            |s| set_refs(s, &[config_file("c1", "config-c2", "f")]),
+            &[config_file("c1", "config-c2", "f")],
             "InvalidArgument: config not found: config-c2",
         ),
         // A reference needs a target.
         (
-            |s| set_refs(s, &[config_file("c1", "config-c1", "")]),
+            &[config_file("c1", "config-c1", "")],
             "InvalidArgument: malformed config reference",
         ),
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[ConfigReference {
-                        target: None,
-                        ..config_file("c1", "config-c1", "")
-                    }],
-                )
-            },
+            &[ConfigReference {
+                target: None,
+                ..config_file("c1", "config-c1", "")
+            }],
             "InvalidArgument: malformed config reference, no target provided",
         ),
         // Two references cannot share a file. Configs for the runtime have none.
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[
-                        config_file("c1", "config-c1", "f"),
-                        config_file("c2", "config-c2", "f"),
-                    ],
-                )
-            },
+            &[
+                config_file("c1", "config-c1", "f"),
+                config_file("c2", "config-c2", "f"),
+            ],
             "InvalidArgument: config references 'config-c2'",
         ),
         (
-            |s| {
-                set_refs(
-                    s,
-                    &[
-                        config_for_runtime("c1", "config-c1"),
-                        config_for_runtime("c2", "config-c2"),
-                    ],
-                )
-            },
+            &[
+                config_for_runtime("c1", "config-c1"),
+                config_for_runtime("c2", "config-c2"),
+            ],
             "OK",
         ),
     ];
-    assert_create_outcomes(&env, cases).await;
+
+    for (references, expected) in cases {
+        let mount = |spec: &mut ServiceSpec| container_mut(spec).configs = references.to_vec();
+        let outcome = create_modified(&env, mount).await;
+        assert!(outcome.starts_with(expected), "{references:?}: {outcome}");
+    }
 }
 
 #[tokio::test]

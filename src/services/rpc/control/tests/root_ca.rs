@@ -126,11 +126,12 @@ async fn invalid_roots_are_rejected() {
     let env = setup().await;
     let ((first_cert, first_key), (second_cert, second_key)) = (generate_root(), generate_root());
     let original = env.root();
-    let cert_with_current_key = certificate_for(&original.ca_key, "500");
+    let cert_with_current_key = certificate_for(&original.ca_key, /* days */ "500");
     let unreachable = [external("https://localhost:1/", &first_cert)];
 
     // Each request is refused with its reason, and leaves the root as it was.
     for (certificate, key, external_cas, expected_text) in [
+        // Certificates that are missing, malformed or do not match the key.
         (
             &[][..],
             &first_key[..],
@@ -150,12 +151,14 @@ async fn invalid_roots_are_rejected() {
             &[],
             "cannot contain multiple certificates",
         ),
+        // A root must be valid for at least a year.
         (
-            &certificate_for(&first_key, "300"),
+            &certificate_for(&first_key, /* days */ "300"),
             &first_key,
             &[],
             "expires too soon",
         ),
+        // A root without its key needs an external CA that answers.
         (
             &first_cert,
             &[],
@@ -168,6 +171,7 @@ async fn invalid_roots_are_rejected() {
             &unreachable,
             "https://localhost:1/: cannot connect",
         ),
+        // A new root needs a new key.
         (
             &cert_with_current_key,
             &original.ca_key,
@@ -212,7 +216,8 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     let env = setup().await;
     let original = env.root();
 
-    // A rotation begins with a cross-signed root, whose key the response omits.
+    // Raising the counter `force_rotate` from 5 begins a rotation, with a cross-signed root whose
+    // key the response omits.
     let returned = env.force_rotation(6).await.unwrap();
     let started = env.root();
     assert_cross_signed(&started);
@@ -289,6 +294,8 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
         ..expected
     };
     assert_eq!(env.root(), expected);
+
+    // A later update does not start the aborted rotation again.
     assert_eq!(env.request_root(&[], &[], &[]).await, "OK");
     assert_eq!(env.root(), expected);
 }
@@ -342,6 +349,8 @@ async fn root_without_a_key_needs_an_external_ca() {
         (&keyless.ca_cert, keyless.ca_key.len()),
         (&original.ca_cert, 0)
     );
+
+    // From then on, an update that drops the external CA is refused.
     let outcome = env.request_root(&[], &[], &[]).await;
     assert!(
         outcome.contains("corresponding to the current CA certificate: none"),
@@ -363,6 +372,8 @@ async fn root_without_a_key_needs_an_external_ca() {
     // In a rotation to a root with a key, the external CA cross-signs the new root.
     assert_eq!(env.request_root(&next, &next_key, &current).await, "OK");
     assert_cross_signed(&env.root());
+
+    // If the external CA fails, that rotation does not begin.
     env.edit_stored_root(|root| *root = keyless.clone()).await;
     server.set_behavior(Behavior::Fails(500));
     let outcome = env.request_root(&next, &next_key, &current).await;

@@ -157,6 +157,7 @@ async fn secret_data_is_never_returned() {
 
 #[tokio::test]
 async fn only_labels_of_a_secret_can_be_changed() {
+    // The stored secret is named "s1", and its data is three bytes of the value 7.
     let env = Fixture::new();
     let id = create_secret(&env, "s1", 3).await.unwrap().id;
     let name_error = "InvalidArgument: only updates to Labels are allowed: the name differs";
@@ -164,6 +165,8 @@ async fn only_labels_of_a_secret_can_be_changed() {
                    `swarmctl secret rotate`";
     let wrong_version = Some(Version { index: 98_765 });
     let current = || version_of(&env.get::<Secret>(&id).unwrap().meta);
+
+    // Returns a spec that also adds a label and a templating driver.
     let spec = |name: &str, data: &[u8]| SecretSpec {
         annotations: labelled(name, &[("k", "v")]),
         data: data.to_vec(),
@@ -174,6 +177,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
         ..Default::default()
     };
 
+    // Each of these updates is refused.
     for (secret_id, secret_version, spec, expected) in [
         // Requests that are incomplete, or for no secret.
         (

@@ -17,7 +17,10 @@ fn seconds(seconds: i64) -> Option<Duration> {
 }
 
 /// Modifies a valid spec, tries to create the service and returns the status text.
-async fn create_modified(env: &Fixture, change: fn(&mut ServiceSpec)) -> String {
+pub(super) async fn create_modified(
+    env: &Fixture,
+    change: impl FnOnce(&mut ServiceSpec),
+) -> String {
     let mut spec = replicated_spec("web");
     change(&mut spec);
     let outcome = env.try_create(spec).await;

@@ -48,6 +48,8 @@ async fn counts_depend_on_service_mode() {
             total_completions: 10,
         })
     };
+
+    // The services are named after their situation. A job also has its current iteration.
     env.put([
         service("converged", replicated(3), None),
         service("scaling-up", replicated(7), None),
@@ -92,6 +94,7 @@ async fn counts_depend_on_service_mode() {
     .await;
     put_tasks(&env, "scaling-down", &[(4, Running, Running, None)]).await;
 
+    // Jobs also have tasks of an earlier iteration, or of none.
     put_tasks(
         &env,
         "job",
@@ -122,6 +125,8 @@ async fn counts_depend_on_service_mode() {
         ],
     )
     .await;
+
+    // These tasks have outlived their service.
     put_tasks(
         &env,
         "removed",
@@ -129,18 +134,20 @@ async fn counts_depend_on_service_mode() {
     )
     .await;
 
-    // The service, then its desired, running and completed tasks. "removed" has tasks but no
-    // service, "unknown" has neither, and "converged" is requested twice. A job counts only the
-    // tasks of its current iteration.
+    // The service, then its desired, running and completed tasks.
     let expected = [
+        // A replicated service desires its scale, however many tasks it has.
         ("converged", 3, 3, 0),
         ("scaling-up", 7, 4, 0),
+        ("scaling-down", 2, 4, 0),
+        // A global service desires the tasks that are meant to run.
         ("global", 2, 2, 0),
         ("global-starting", 5, 4, 0),
-        ("scaling-down", 2, 4, 0),
+        // A job counts only its current iteration. A replicated one desires `max_concurrent` tasks.
         ("job", 2, 2, 4),
         ("job-rerun", 2, 1, 3),
         ("global-job", 5, 5, 3),
+        // A service that does not exist desires nothing, and a service may be requested twice.
         ("removed", 0, 3, 0),
         ("unknown", 0, 0, 0),
         ("converged", 3, 3, 0),

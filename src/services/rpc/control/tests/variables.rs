@@ -154,6 +154,9 @@ async fn task_without_its_secret_cannot_start_and_ended_task_gets_none() {
 #[tokio::test]
 async fn bad_variable_is_refused_by_its_name() {
     let env = Fixture::new();
+
+    // The secrets are named after what is wrong with them. "large" has 70,000 bytes, so two copies
+    // exceed the 128 KiB of one variable.
     let mut templated = stack_secret("templated", b"hunter2");
     templated.spec.get_or_insert_default().templating = Some(Driver::default());
     let mut external = stack_secret("external", b"");
@@ -169,7 +172,8 @@ async fn bad_variable_is_refused_by_its_name() {
     ])
     .await;
 
-    // Each refusal names the variable and the cause, and never quotes the secret.
+    // The service mounts `secret` as "db". Each refusal names the variable and the cause, and never
+    // quotes the secret.
     for (secret, value, expected) in [
         // Secrets that cannot be the value of a variable.
         ("good", r#"{{secret "good"}}"#, "mounts no secret"),

@@ -242,6 +242,7 @@ async fn every_method_admits_only_its_allowed_callers() {
         ),
     ];
 
+    // Build the server of a leader, and that of a follower which would forward to it.
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
     let factory = RequestFactory { cluster };
@@ -255,6 +256,8 @@ async fn every_method_admits_only_its_allowed_callers() {
 
     // Guards against a truncated method table, which would make the loop prove nothing.
     assert!(roles::all().len() > 60, "{}", roles::all().len());
+
+    // The leader answers each caller of each method as the table says.
     for method in roles::all() {
         for (name, peer, origin, codes) in callers {
             let request = factory.request(method.path, peer, origin);
@@ -263,7 +266,7 @@ async fn every_method_admits_only_its_allowed_callers() {
             assert_eq!(code, expected, "{name}: {}", method.path);
         }
 
-        // A forwarded request is never forwarded again.
+        // A follower authorizes a forwarded request too, but refuses to forward it a second time.
         for origin in [worker, manager] {
             let request = factory.request(method.path, manager, Some(origin));
             let code = status_code(follower.clone(), request).await;

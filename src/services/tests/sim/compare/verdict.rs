@@ -153,7 +153,9 @@ fn example(docker: &[&str], ours: &str) -> Verdict {
 
 #[test]
 fn each_kind_of_harm_fails_a_story() {
-    // Compares our run with Docker's runs. Each is a list of events that begin with their second.
+    // Compares our run with Docker's runs, and checks in which outcomes ours is worse. A run is a
+    // list of events, each with its second, its `timeline::Kind` and its details. For example, "9
+    // up web.1#2" means that the second container of `web.1` became healthy after 9 s.
     let check = |docker: &[&str], ours: &str, expected: &[&str]| {
         assert_eq!(
             Vec::from_iter(example(docker, ours).failures()),
@@ -161,6 +163,8 @@ fn each_kind_of_harm_fails_a_story() {
             "{ours}"
         );
     };
+
+    // Returns a run in which `web` exits at second 10, and is up again on `host` at second `at`.
     let restart = |at: u32, host: &str| {
         format!("10 exit web.1#1; {at} start web.1#2 {host} v1+mount:d; {at} up web.1#2")
     };
@@ -214,7 +218,8 @@ fn each_kind_of_harm_fails_a_story() {
         &["a:below-scale", "web:below-scale"],
     );
 
-    // The exception needs a lost host, and does not excuse the service's other outcomes.
+    // The exception "waits-for-data" needs a lost host, and does not excuse the service's other
+    // outcomes.
     let moved = restart(10, "n2");
     check(&[&moved], &restart(30, "n1"), &["web:below-scale"]);
     check(
@@ -228,7 +233,7 @@ fn each_kind_of_harm_fails_a_story() {
         &["web:below-scale", "web:old-release"],
     );
 
-    // It ends soon after the host has returned.
+    // That exception ends soon after the host has returned: 5 s later it still holds, but not 15 s.
     let returns_at = |at: u32| {
         format!(
             "9 > drain n1; 10 exit web.1#1; 20 > activate n1; \
