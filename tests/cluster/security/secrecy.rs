@@ -152,7 +152,8 @@ fn bundle_explains_stuck_updates_without_their_secrets() {
     let bundle = wait_for("the bundle has all four causes", TIMEOUT, || {
         let bundle = write_bundle(&mut node);
         let (_, rest) = bundle.split_once("== Unfinished updates").unwrap();
-        let (updates, log) = rest.split_once("== Log").unwrap();
+        let (updates, _) = rest.split_once("== Findings").unwrap();
+        let (_, log) = rest.split_once("== Log").unwrap();
         let is_complete = explanations.iter().all(|text| updates.contains(text))
             && decisions.iter().all(|text| log.contains(text));
         is_complete.then(|| bundle.clone()).ok_or(rest.to_owned())

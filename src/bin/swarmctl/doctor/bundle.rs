@@ -50,8 +50,8 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         section("Settings", async { settings() }),
         section("Cluster settings", cluster_settings(socket)),
         section("Status", status(socket)),
-        section("Findings and metrics", diagnosis(socket)),
         section("Unfinished updates", unfinished_updates(socket)),
+        section("Findings and metrics", diagnosis(socket)),
         section("Log", async { Ok(redact::log(&output_of(JOURNAL).await?)) }),
     );
     let text = redact::tokens(&<[String; 9]>::from(sections).join("\n"))?;

@@ -36,9 +36,28 @@ const PUBLIC_SETTINGS: [&str; 15] = [
 const PUBLIC_MODULES: [&str; 5] = ["manager", "node", "raft", "raft_engine", "storage"];
 
 /// The fields that are shown of other events. An `error`, for example, may quote a variable.
-const PUBLIC_FIELDS: [&str; 14] = [
-    "addr", "count", "from", "index", "kind", "manager", "method", "network", "node", "node_id",
-    "path", "role", "service", "task",
+const PUBLIC_FIELDS: [&str; 21] = [
+    "addr",
+    "capacity",
+    "count",
+    "from",
+    "index",
+    "kind",
+    "manager",
+    "method",
+    "name",
+    "network",
+    "node",
+    "node_id",
+    "object",
+    "path",
+    "role",
+    "service",
+    "slots",
+    "state",
+    "suppressed",
+    "task",
+    "used",
 ];
 
 /// Removes the errors of tasks and CSI drivers, which may quote a variable or a volume's options.
@@ -174,4 +193,41 @@ fn json_event_text(line: &str) -> Option<String> {
             .map(|(name, value)| format!(" {name}={value}")),
     );
     Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_of_an_update_keep_everything_but_their_errors() {
+        let line =
+            |event: &str| format!("2027-01-03T01:00:00Z WARN swarm_manager::services: {event}");
+        for (public, confidential) in [
+            (
+                r#"update status changed service="s1" name="web" state="paused""#,
+                None,
+            ),
+            (
+                r#"network is running out of addresses network="back" used=4 capacity=5"#,
+                None,
+            ),
+            (
+                r#"update failed service="s1" name="web" task="t1" node="n1""#,
+                Some("cause"),
+            ),
+            (
+                r#"allocation failed suppressed=0 object=Task("t1")"#,
+                Some("error"),
+            ),
+        ] {
+            // An error may quote anything, even what looks like a public field.
+            let (mut logged, mut expected) = (line(public), line(public));
+            if let Some(field) = confidential {
+                logged += &format!(" {field}=needle name=needle");
+                expected += &format!(" {field}=(omitted)");
+            }
+            assert_eq!(log(&logged), expected);
+        }
+    }
 }
