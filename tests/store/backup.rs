@@ -347,7 +347,7 @@ mod integration {
         let restored = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
         let text = output_text(&restored);
         assert!(restored.status.success(), "{text}");
-        let is_progress = |line: &str| line.starts_with("verifying: ") && line.contains("B of ");
+        let is_progress = |line: &str| line.starts_with("writing: ") && line.contains("B of ");
         assert!(text.lines().any(is_progress), "{text}");
     }
 }

@@ -20,7 +20,7 @@
 //! A backup is written under a `.partial` name and renamed only after it has been read back and
 //! verified. Partial backups are never restored, and the next attempt removes them. The manager
 //! keeps serving writes during a backup, which fails rather than fill the manager's disk. A restore
-//! verifies everything first and writes only to an empty directory.
+//! writes only to an empty directory, and puts nothing in place before it has verified everything.
 //!
 //! Callers supply the data keys; this module does not parse key files.
 

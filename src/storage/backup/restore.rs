@@ -30,9 +30,9 @@ pub fn restore(
     observe: Observer<'_>,
 ) -> Result<Staging, BackupError> {
     Staging::check(target, RESTORE_STAGING)?;
-    check(backup, observe)?;
+    check_rocksdb_version(backup)?;
 
-    // The target is touched only once the whole backup is known to be intact.
+    // The copy verifies each file. If one is damaged, dropping `staging` removes the others.
     let staging = Staging::begin(target, RESTORE_STAGING)?;
     fill(staging, backup, ring, observe)
 }
@@ -118,7 +118,7 @@ pub(super) fn check_rocksdb_version(backup: &Backup) -> Result<(), BackupError> 
     Ok(())
 }
 
-/// Durably copies the backup's files to `staging`, verifying each again.
+/// Durably copies the backup's files to `staging`, verifying each.
 fn copy_files(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
     let mut meter = ProgressMeter::new(observe, Step::Writing, backup.manifest.needed_bytes());
     for (number, entry) in backup.manifest.needed_files() {

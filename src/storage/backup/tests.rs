@@ -530,8 +530,7 @@ async fn restore_requires_empty_directory_and_matching_data_key() {
     assert!(!second.exists());
 }
 
-/// A second restore completes while the first is still verifying. The first must then fail without
-/// damaging the restored directory.
+/// A second restore starts while the first is still copying. It must fail without damaging the first.
 #[tokio::test]
 async fn concurrent_restore_is_rejected_harmlessly() {
     let temp = tempfile::tempdir().unwrap();
@@ -542,15 +541,39 @@ async fn concurrent_restore_is_rejected_harmlessly() {
     let backup = Backup::open(&completed.path, None).unwrap();
     let mut other = None;
     let mut restore_concurrently = |_| {
-        other.get_or_insert_with(|| restore_to(&completed.path, None, &target).unwrap());
+        other.get_or_insert_with(|| restore_to(&completed.path, None, &target).unwrap_err());
         ControlFlow::Continue(())
     };
-    let result = restore(&backup, &target, &ring(), &mut restore_concurrently);
-    let result = result.unwrap_err().to_string();
-    assert!(result.contains("is not empty"), "{result}");
+    let staging = restore(&backup, &target, &ring(), &mut restore_concurrently).unwrap();
+    let error = other.unwrap().to_string();
+    assert!(error.contains("another restore"), "{error}");
+
+    staging.commit().unwrap();
     let dir = StateDir::open(&target).unwrap();
     let stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(stores.applied.index, other.unwrap());
+    assert_eq!(stores.applied.index, store.applied());
+}
+
+/// The files are verified only as they are copied, so a crash must not leave any of them in place.
+#[tokio::test]
+async fn unfinished_restore_is_confined_to_its_staging_directory() {
+    let temp = tempfile::tempdir().unwrap();
+    let store = TestStore::new();
+    create_nodes(&store, 0, 3).await;
+    let backup = back_up(&store, &temp.path().join("backups"), None).unwrap();
+    let target = temp.path().join("state");
+
+    let mut last_progress = None;
+    let mut check_target = |progress: Progress| {
+        let entries = crate::storage::dir::files::children(&target).unwrap();
+        assert!(matches!(&entries[..], [only] if only.ends_with(".restoring")));
+        assert_eq!(progress.step, Step::Writing, "each file is read once");
+        last_progress = Some(progress);
+        ControlFlow::Continue(())
+    };
+    drop(restore(&backup, &target, &ring(), &mut check_target).unwrap());
+    assert_eq!(last_progress.unwrap().bytes_done, backup.header.bytes);
+    assert!(!target.exists());
 }
 
 #[tokio::test]
