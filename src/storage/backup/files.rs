@@ -19,9 +19,6 @@ use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
 /// after a full disk, plus headroom for writes during a backup or a plan.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
-/// The chunks after which a file is synced. On a slow share, a single sync of a whole table file
-/// would take so long that the share would seem to hang.
-const CHUNKS_PER_SYNC: usize = 4;
 
 /// The source of a backup file.
 pub(crate) enum Content<'a> {
@@ -108,9 +105,10 @@ impl Writer<'_> {
             if is_last {
                 break;
             }
-            if bytes.is_multiple_of((CHUNKS_PER_SYNC * CHUNK_BYTES) as u64) {
-                file.sync_data().map_err(BackupError::io("sync", target))?;
-            }
+
+            // A sync of the raft log waits behind whatever the disk is writing, so sync each chunk.
+            // That also keeps a slow share from seeming to hang.
+            file.sync_data().map_err(BackupError::io("sync", target))?;
         }
 
         sync_and_evict(&file).map_err(BackupError::io("sync", target))?;

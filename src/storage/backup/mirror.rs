@@ -202,5 +202,8 @@ fn copy_file(from: &Path, to: &Path, meter: &mut ProgressMeter<'_>) -> Result<()
         if is_last {
             return files::sync_and_evict(&target).map_err(BackupError::io("sync", to));
         }
+
+        // As in the backup itself, a larger sync would delay those of the raft log.
+        target.sync_data().map_err(BackupError::io("sync", to))?;
     }
 }

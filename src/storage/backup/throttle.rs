@@ -10,8 +10,11 @@ use crate::storage::store::{Inner, Store};
 
 /// The nice value of background work.
 pub(crate) const NICE: i32 = 10;
-/// Ratio of sleep time to work time while the store is taking writes.
-const SLEEP_RATIO: u32 = 3;
+/// The time for which each write gets the disk to itself, which is about one sync of an SSD. Beside
+/// 60 writes a second, background work therefore sleeps for an eighth of the time.
+const SLEEP_PER_WRITE: Duration = Duration::from_millis(2);
+/// The highest ratio of sleep time to work time, so that the work ends under any load.
+const SLEEP_RATIO_MAX: u32 = 3;
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// Runs `work` on a new low-priority thread. The channel closes without a value if `work` panics.
@@ -30,7 +33,7 @@ pub(crate) fn spawn_low_priority<T: Send + 'static>(
     Ok(result)
 }
 
-/// A throttle that pauses background I/O while the store is taking writes.
+/// A throttle that pauses background I/O in proportion to the rate of the store's writes.
 pub struct IoThrottle {
     /// Weak, because I/O that hangs must not keep the database open.
     store: Weak<Inner>,
@@ -60,12 +63,18 @@ impl IoThrottle {
             return Duration::ZERO;
         };
         let before = std::mem::replace(&mut self.applied, Store { inner }.applied());
-        if self.applied == before {
-            Duration::ZERO
-        } else {
-            (self.resumed_at.elapsed() * SLEEP_RATIO).min(SLEEP_MAX)
-        }
+        delay_for(
+            self.applied.saturating_sub(before),
+            self.resumed_at.elapsed(),
+        )
     }
+}
+
+/// Returns the pause after a unit of work that took `worked`, and since whose predecessor the store
+/// has applied `writes` entries.
+fn delay_for(writes: u64, worked: Duration) -> Duration {
+    let earned = SLEEP_PER_WRITE * u32::try_from(writes).unwrap_or(u32::MAX);
+    earned.min(worked * SLEEP_RATIO_MAX).min(SLEEP_MAX)
 }
 
 #[cfg(test)]
@@ -74,6 +83,14 @@ mod tests {
     use crate::api::types::Service;
     use crate::storage::StoreError;
     use crate::storage::testutil::TestStore;
+
+    #[test]
+    fn pause_grows_with_the_writes_up_to_its_limits() {
+        let delay_ms = |writes, ms| delay_for(writes, Duration::from_millis(ms)).as_millis();
+        assert_eq!(delay_ms(6, 100), 12, "60 writes a second");
+        assert_eq!(delay_ms(100, 10), 30, "limited by the work");
+        assert_eq!(delay_ms(u64::MAX, 1000), 100, "limited absolutely");
+    }
 
     #[tokio::test]
     async fn pauses_only_after_writes() {

@@ -307,7 +307,11 @@ fn prepare_checkpoint(
     applied: u64,
 ) -> Result<Vec<PathBuf>, BackupError> {
     // A writable open flushes the WAL, which has the writes that raced with the checkpoint.
-    let db = Db::open(database, ring, &DbOptions::default())?;
+    let options = DbOptions {
+        waits_for_write_back: true,
+        ..DbOptions::default()
+    };
+    let db = Db::open(database, ring, &options)?;
     drop_deleted_secrets(&db)?;
     drop(db);
 

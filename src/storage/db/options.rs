@@ -22,6 +22,9 @@ pub struct DbOptions {
     /// Size of RocksDB's WAL at which the memtables are flushed. A start replays up to this much,
     /// and needs as much free disk space.
     pub wal_bytes: u64,
+    /// Whether a write to a file waits for the writeback of earlier ones. That slows RocksDB down,
+    /// but keeps it from queueing whole table files on a disk that a raft log needs too.
+    pub waits_for_write_back: bool,
 }
 
 impl Default for DbOptions {
@@ -30,6 +33,7 @@ impl Default for DbOptions {
             write_buffer_bytes: 64 << 20,
             block_cache_bytes: 64 << 20,
             wal_bytes: 16 << 20,
+            waits_for_write_back: false,
         }
     }
 }
@@ -61,6 +65,13 @@ pub(super) fn database_options(options: &DbOptions) -> Options {
     // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
     db.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
+
+    // The C API has no setter for this option.
+    if options.waits_for_write_back
+        && let Ok(strict) = db.get_options_from_string("strict_bytes_per_sync=true")
+    {
+        return strict;
+    }
     db
 }
 
