@@ -104,10 +104,16 @@ fn read_chunks(
     snapshot: &OutgoingSnapshot,
     output: &mpsc::Sender<Vec<u8>>,
 ) -> Result<Vec<u8>, StoreError> {
-    let mut buffer = Vec::new();
+    // Leave room for the overshoot, because a buffer that grows is copied.
+    let new_buffer = || Vec::with_capacity(2 * CHUNK_BYTES);
+    let mut buffer = new_buffer();
     snapshot.write(|piece| {
         buffer.extend_from_slice(&piece);
-        buffer.len() < CHUNK_BYTES || output.blocking_send(std::mem::take(&mut buffer)).is_ok()
+        if buffer.len() < CHUNK_BYTES {
+            return true;
+        }
+        let chunk = std::mem::replace(&mut buffer, new_buffer());
+        output.blocking_send(chunk).is_ok()
     })?;
     Ok(buffer)
 }

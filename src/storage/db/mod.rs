@@ -877,20 +877,27 @@ impl<'a> Changes<'a> {
 
     /// Writes the batch. It survives a process crash, and a power loss after the next sync.
     pub fn commit(self) -> Result<(), DbError> {
-        self.write(false)
+        self.write(&WriteOptions::default())
     }
 
     /// Writes the batch, and makes it and everything before it durable.
     pub fn commit_synced(self) -> Result<(), DbError> {
-        self.write(true)
+        let mut options = WriteOptions::default();
+        options.set_sync(true);
+        self.write(&options)
     }
 
-    fn write(mut self, sync: bool) -> Result<(), DbError> {
+    /// Writes the batch to the memtables alone. Any crash before the next flush loses it.
+    pub(super) fn commit_without_wal(self) -> Result<(), DbError> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.write(&options)
+    }
+
+    fn write(mut self, options: &WriteOptions) -> Result<(), DbError> {
         fail::fail_point!("db::write", |_| Err(DbError::Files(
             "injected failure of a database write".into()
         )));
-        let mut options = WriteOptions::default();
-        options.set_sync(sync);
         fail::fail_point!("db::before_write");
 
         // Replace the previous batch's key, so that `check_batches` can detect a lost batch.
@@ -900,7 +907,7 @@ impl<'a> Changes<'a> {
         self.put(ColumnFamily::Meta, &batch_key(*last_batch + 1), b"");
 
         self.db.check_wal()?;
-        if let Err(error) = self.db.db.write_opt(self.batch, &options) {
+        if let Err(error) = self.db.db.write_opt(self.batch, options) {
             // RocksDB names the file in its message, and WAL files end in `.log`.
             let in_wal = error.as_ref().contains(".log: ");
             let error = rocksdb_error("write to", &self.db.path, error);

@@ -30,7 +30,7 @@ use crate::storage::dir::state_dir::StateDir;
 use crate::storage::failure::FailureKind;
 use crate::storage::log::scan::{self, Corruption};
 use crate::storage::log::{Identity, LogError, LogOptions, LogPosition, Overlay, RaftLog};
-use crate::storage::snapshot::load_objects;
+use crate::storage::store::apply::{CommittedEntry, Payload};
 use crate::storage::store::proposal;
 use crate::storage::tables::counts::TableCounts;
 use crate::storage::tables::{auxiliary, keys, rows};
@@ -591,6 +591,26 @@ fn create_objects(
         objects.chunks(1).try_for_each(create)?;
     }
     Ok(())
+}
+
+/// Applies objects as one made-up log entry, so that they are validated and indexed as usual.
+fn load_objects(
+    store: &Store,
+    action: Action,
+    term: u64,
+    objects: &[(Table, Bytes)],
+) -> Result<(), StoreError> {
+    if objects.is_empty() {
+        return Ok(());
+    }
+    let changes = objects
+        .iter()
+        .map(|(table, payload)| (action, *table, payload));
+    store.apply(vec![CommittedEntry {
+        index: store.applied() + 1,
+        term,
+        payload: Payload::Request(proposal::encode(0, BATCH_BYTES, changes).into()),
+    }])
 }
 
 /// Reports the rows from before entry `current_from`, and compares the rows with the name records.

@@ -7,6 +7,7 @@ use crate::storage::StoreError;
 use crate::storage::db::DbError;
 use crate::storage::dir::state_dir::StateDirError;
 use crate::storage::failure::FailureKind;
+use crate::storage::store::tx::ReplayError;
 
 /// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +27,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    pub(crate) fn is_disk_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         match self {
             SnapshotError::Full => true,
             SnapshotError::Store(StoreError::Disk(kind, _)) => *kind == FailureKind::NoSpace,
@@ -39,6 +40,14 @@ impl SnapshotError {
 
 pub(crate) fn corrupt(reason: impl ToString) -> SnapshotError {
     SnapshotError::Corrupt(reason.to_string())
+}
+
+/// Tells a fault of this manager's disk from an invalid object, which no retry would load.
+pub(super) fn load_error(error: ReplayError) -> SnapshotError {
+    match error {
+        ReplayError::Store(error @ StoreError::Disk(..)) => error.into(),
+        error => corrupt(format!("invalid object: {error}")),
+    }
 }
 
 pub(crate) fn file_error(

@@ -27,21 +27,20 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use prost::encoding::bytes::encode as encode_bytes_field;
-use prost::encoding::encoded_len_varint;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::crypto::seal::{DekRing, Sealer};
 use super::db::{ColumnFamily, Db, DbOptions, View, active, meta};
 use super::dir::files;
 use super::dir::state_dir::{self, FILE_MODE, StateDir};
 use super::log::LogPosition;
-use super::store::apply::{CommittedEntry, Payload};
-use super::store::proposal;
-use super::tables::{Action, Table, rows};
+use super::store::load::Loader;
+use super::tables::rows;
 use super::{Membership, Store, StoreError};
 use crate::api::raftpb;
 use crate::api::types::{ClusterSnapshot, Snapshot};
 use decode::{CHUNK_BYTES_MAX, Decoder, FIELD_STORE, field_of};
-use error::{corrupt, file_error};
+use error::{corrupt, file_error, load_error};
 
 pub use error::SnapshotError;
 
@@ -116,23 +115,25 @@ impl OutgoingSnapshot {
 
                 // The protobuf field's tag takes at most 2 bytes.
                 let bytes = 2 + encoded_len_varint(payload.len() as u64) + payload.len();
-                if !objects.is_empty()
-                    && objects.len() + bytes > CHUNK_BYTES
-                    && !sink(wrap_chunk(std::mem::take(&mut objects)))
-                {
-                    return Ok(false);
+                if !objects.is_empty() && objects.len() + bytes > CHUNK_BYTES {
+                    if !sink(wrap_chunk(&objects)) {
+                        return Ok(false);
+                    }
+                    objects.clear();
                 }
                 encode_bytes_field(field_of(table), &payload, &mut objects);
             }
         }
-        Ok(objects.is_empty() || sink(wrap_chunk(objects)))
+        Ok(objects.is_empty() || sink(wrap_chunk(&objects)))
     }
 }
 
 /// Wraps encoded objects in a `Snapshot` message.
-fn wrap_chunk(objects: Vec<u8>) -> Vec<u8> {
+fn wrap_chunk(objects: &[u8]) -> Vec<u8> {
     let mut chunk = Vec::with_capacity(objects.len() + 8);
-    encode_bytes_field(FIELD_STORE, &objects, &mut chunk);
+    encode_key(FIELD_STORE, WireType::LengthDelimited, &mut chunk);
+    encode_varint(objects.len() as u64, &mut chunk);
+    chunk.extend_from_slice(objects);
     chunk
 }
 
@@ -313,7 +314,7 @@ fn rename_spool(state_dir: &StateDir, from: &str, to: &str) -> Result<(), Snapsh
 }
 
 /// Estimates the disk space needed to install the accepted snapshot, or 0 if there is none. Objects
-/// are written twice, to RocksDB's WAL and to SST files, and barely compress individually.
+/// barely compress individually, and their indexes and a compaction may take as much again.
 pub(super) fn space_needed_to_install(dir: &StateDir) -> u64 {
     let Ok(file) = File::open(dir.raft_incoming().join(ACCEPTED)) else {
         return 0;
@@ -423,11 +424,15 @@ fn build_accepted(
     let path = active::database_path(dir, number + 1);
     remove(&path)?;
     let mut build_and_activate = || -> Result<Arc<Db>, SnapshotError> {
-        let db = Arc::new(Db::create(&path, &sealer.keys(), &options)?);
+        let ring = sealer.keys();
+        let db = Db::create(&path, &ring, &options)?;
         fail::fail_point!("snapshot::before_build");
         build(&mut chunks, &db, should_continue)?;
-        // `build` has closed its temporary store, so nothing writes after this flush.
-        db.flush()?;
+
+        // The build has bypassed the WAL. Opening the database again shows that its files are
+        // complete, and keeps RocksDB from flushing once more whenever it closes.
+        drop(db);
+        let db = Arc::new(Db::open(&path, &ring, &options)?);
         fail::fail_point!("snapshot::before_active");
         active::set_active(dir, number + 1)?;
         fail::fail_point!("snapshot::after_active", |_| {
@@ -490,82 +495,42 @@ impl SpoolReader {
     }
 }
 
-/// Applies objects as one made-up log entry, so that they are validated and indexed as usual.
-pub(super) fn load_objects(
-    store: &Store,
-    action: Action,
-    term: u64,
-    objects: &[(Table, Bytes)],
-) -> Result<(), StoreError> {
-    if objects.is_empty() {
-        return Ok(());
-    }
-    let changes = objects
-        .iter()
-        .map(|(table, payload)| (action, *table, payload));
-    store.apply(vec![CommittedEntry {
-        index: store.applied() + 1,
-        term,
-        payload: Payload::Request(proposal::encode(0, CHUNK_BYTES, changes).into()),
-    }])
-}
-
-/// Populates an empty database from a spooled snapshot.
+/// Durably populates an empty database from a spooled snapshot.
 fn build(
     chunks: &mut SpoolReader,
-    db: &Arc<Db>,
+    db: &Db,
     should_continue: &dyn Fn() -> bool,
 ) -> Result<(), SnapshotError> {
     let first = chunks.next()?.ok_or_else(|| corrupt("no data"))?;
     let metadata = raftpb::SnapshotMetadata::decode(first).map_err(corrupt)?;
-    let index = metadata.index();
-    let term = metadata.term();
+    let position = LogPosition {
+        index: metadata.index(),
+        term: metadata.term(),
+    };
 
-    // Load the objects through a temporary store, which builds their indexes.
-    let store = Store::open(db.clone())?;
-    let put = |objects: &[(Table, Bytes)]| load_objects(&store, Action::Create, term, objects);
     let mut decoder = Decoder::default();
-
-    // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them
-    // until another table has followed the extensions.
-    let mut resources = Vec::new();
-    let mut has_extensions = false;
-    let mut is_deferring = true;
+    let mut loader = Loader::new(db, position.index);
     while let Some(chunk) = chunks.next()? {
         if !should_continue() {
             return Err(SnapshotError::Interrupted);
         }
-        let mut objects = decoder.push(&chunk)?;
-        for (table, _) in &objects {
-            is_deferring &= !has_extensions || *table == Table::Extension;
-            has_extensions |= *table == Table::Extension;
-        }
-        resources.extend(objects.extract_if(.., |(table, _)| *table == Table::Resource));
-        put(&objects)?;
-        if !is_deferring {
-            put(&std::mem::take(&mut resources))?;
-        }
+        loader.add(decoder.push(&chunk)?).map_err(load_error)?;
+        fail::fail_point!("snapshot::after_chunk");
     }
-    put(&resources)?;
-
-    // The store discards an invalid batch without an error, so check that nothing was dropped.
     let cluster = decoder.finish()?;
-    if !store.discarded_indexes()?.is_empty() {
-        return Err(corrupt("its objects violate store constraints"));
-    }
+    loader.finish().map_err(load_error)?;
 
     let membership = Membership {
         conf_state: metadata.conf_state.unwrap_or_default(),
         members: cluster.members,
         removed: cluster.removed,
     };
-    store.close();
-
-    // So far the applied index counts the batches above. Replace it with the snapshot's index.
-    let position = LogPosition { index, term };
     let mut changes = db.changes();
     rows::put_membership(&mut changes, &membership)?;
     changes.put_record(meta::APPLIED, &position)?;
     changes.put_record(meta::INSTALLING, &position)?;
-    Ok(changes.commit_synced()?)
+    changes.commit_without_wal()?;
+
+    fail::fail_point!("snapshot::before_flush");
+    Ok(db.flush()?)
 }

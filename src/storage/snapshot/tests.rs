@@ -2,15 +2,18 @@
 
 use tempfile::TempDir;
 
-use prost::encoding::{WireType, encode_key, encode_varint};
-
 use super::*;
 use crate::api::types::{
-    Annotations, Config, ConfigSpec, Extension, Meta, RaftMember, Resource, Task, Version,
+    Annotations, Config, ConfigSpec, Extension, IndexEntry, Meta, RaftMember, Resource,
+    StoreSnapshot, Task, Version,
 };
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::Identity;
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
+use crate::storage::store::apply::{CommittedEntry, Payload};
+use crate::storage::store::load::INDEX_ENTRIES_PER_BATCH;
+use crate::storage::store::proposal;
+use crate::storage::tables::{Action, Table};
 use crate::storage::testutil::{FullDisk, TestStore, ring};
 use crate::storage::{By, Gap, Interest, RecvError, Tx};
 use crate::testutil::syncs::assert_syncs;
@@ -261,14 +264,15 @@ async fn snapshot_round_trips() {
     assert_eq!(by_name.unwrap().len(), 1);
     let by_node = installed.view(|tx| tx.find::<Task>(By::NodeId("n7".into())));
     assert_eq!(by_node.unwrap().len(), 20);
+    assert!(check_store(&installed).unwrap().is_clean());
     drop((installed, stores));
     // The installed state survives another restart.
     let stores = open_stores(&state_dir);
     assert_eq!(stores.applied.index, 1000);
 }
 
-/// The install applies each chunk as a made-up log entry. Their count can exceed the raft index of
-/// the snapshot, as in a new cluster with one large service.
+/// The number of chunks can exceed the raft index of the snapshot, as in a new cluster with one
+/// large service.
 #[tokio::test]
 async fn large_snapshot_at_a_low_raft_index_is_installed() {
     let store = TestStore::new();
@@ -539,24 +543,116 @@ async fn resources_may_come_before_their_extension() {
     }
 }
 
-/// The store discards an invalid batch without an error, which would lose the valid objects in it.
-#[tokio::test]
-async fn snapshot_with_conflicting_objects_changes_nothing() {
-    let store = TestStore::new();
-    let create = store.update(|tx| tx.create(config("a", 10)));
-    create.await.unwrap();
-    apply_membership(&store);
-    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
+/// Installs a snapshot of these objects. Returns `None` if it is discarded.
+fn install_objects(objects: StoreSnapshot) -> Option<(TempDir, Store)> {
+    let snapshot = Snapshot {
+        store: Some(objects),
+        ..Default::default()
+    };
+    let metadata = raftpb::SnapshotMetadata {
+        index: Some(1000),
+        term: Some(3),
+        ..Default::default()
+    };
 
-    // Concatenated messages are merged, so this snapshot has the config twice.
-    let (bytes, _) = concat_chunks(&outgoing);
-    let doubled = Snapshot::decode(bytes.repeat(2).as_slice()).unwrap();
-    let mut snapshot = Snapshot::decode(bytes.as_slice()).unwrap();
-    snapshot.store = doubled.store;
+    let (dir, state_dir) = empty_member();
+    let store = Store::open(open_stores(&state_dir).db).unwrap();
+    let incoming = Incoming::new(state_dir, store.clone());
+    let mut spool = incoming.begin(&metadata).unwrap();
+    for chunk in snapshot.encode_to_vec().chunks(CHUNK_BYTES) {
+        spool.push(chunk).unwrap();
+    }
+    spool.finish().unwrap();
+    assert!(incoming.accept(1000, 3).unwrap());
 
-    let (_dir, state_dir) = empty_member();
-    receive_in_chunks(&state_dir, &outgoing, &snapshot.encode_to_vec(), 1 << 20);
-    assert_eq!(open_stores(&state_dir).applied.index, 0);
+    let installed = incoming.install(&|| true).unwrap();
+    assert_eq!(store.applied(), if installed.is_some() { 1000 } else { 0 });
+    installed.map(|_| (dir, store))
+}
+
+fn tasks(ids: &[&str]) -> StoreSnapshot {
+    let task = |id: &&str| Task {
+        id: (*id).to_owned(),
+        service_id: "s".into(),
+        ..Default::default()
+    };
+    StoreSnapshot {
+        tasks: ids.iter().map(task).collect(),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn snapshot_with_an_object_that_the_store_would_reject_changes_nothing() {
+    let named = |name: &str| {
+        Some(Annotations {
+            name: name.into(),
+            ..Default::default()
+        })
+    };
+    let namesake = Config {
+        id: "b".into(),
+        ..config("A", 10)
+    };
+    let same_name = StoreSnapshot {
+        configs: vec![config("a", 10), namesake],
+        ..Default::default()
+    };
+    let reserved_name = StoreSnapshot {
+        extensions: vec![Extension {
+            id: "e".into(),
+            annotations: named("task"),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let unknown_kind = StoreSnapshot {
+        resources: vec![Resource {
+            id: "r".into(),
+            annotations: named("name"),
+            kind: "kind".into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+
+    for (fault, objects) in [
+        ("adjacent duplicate", tasks(&["a", "a"])),
+        ("distant duplicate", tasks(&["a", "b", "a"])),
+        ("same name", same_name),
+        ("reserved name", reserved_name),
+        ("unknown kind", unknown_kind),
+    ] {
+        assert!(install_objects(objects).is_none(), "{fault}");
+    }
+}
+
+#[test]
+fn objects_may_come_in_any_order() {
+    let (_dir, store) = install_objects(tasks(&["b", "c", "a"])).unwrap();
+    assert_eq!(objects_of(&store).1.len(), 3);
+    assert!(check_store(&store).unwrap().is_clean());
+}
+
+/// The loader writes index entries and name records in batches, and counts at the end.
+#[test]
+fn index_that_takes_several_batches_is_complete() {
+    let mut first = config("a", 10);
+    let annotations = first.spec.as_mut().unwrap().annotations.as_mut().unwrap();
+    let entry = |number: usize| IndexEntry {
+        key: "key".into(),
+        val: number.to_string(),
+    };
+    annotations.indices = (0..INDEX_ENTRIES_PER_BATCH).map(entry).collect();
+
+    // The second config ends in a later chunk than the first.
+    let objects = StoreSnapshot {
+        configs: vec![first, config("b", CHUNK_BYTES)],
+        ..tasks(&["t"])
+    };
+    let (_dir, store) = install_objects(objects).unwrap();
+    assert_eq!(store.len(Table::Config), 2);
+    assert!(check_store(&store).unwrap().is_clean());
 }
 
 #[tokio::test]

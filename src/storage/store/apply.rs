@@ -195,17 +195,7 @@ impl ApplyBatch {
         entries.dedup_by_key(|&mut (key, _)| &key.plain);
 
         for (key, owner) in entries {
-            let key = key.as_ref();
-            if !key.has_disk_entry() {
-                continue;
-            }
-            let family = key.family();
-            let disk_key = key.disk_form(changes.db().hasher());
-            match owner {
-                Some(owner) if key.is_unique() => changes.put(family, &disk_key, owner.as_bytes()),
-                Some(_) => changes.put(family, &disk_key, &[]),
-                None => changes.delete(family, &disk_key),
-            }
+            rows::put_index_entry(changes, key.as_ref(), owner.as_deref());
         }
     }
 

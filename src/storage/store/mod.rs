@@ -12,6 +12,7 @@ pub(crate) mod apply;
 pub(super) mod batch;
 mod cache;
 pub(super) mod history;
+pub(super) mod load;
 mod overlay;
 mod pipeline;
 pub mod proposal;
@@ -19,7 +20,7 @@ pub(super) mod read;
 pub(crate) mod shortage;
 mod source;
 pub(crate) mod summary;
-mod tx;
+pub(super) mod tx;
 mod view;
 
 use std::path::Path;

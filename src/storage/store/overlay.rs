@@ -10,7 +10,8 @@ use std::sync::Arc;
 use foldhash::fast::RandomState;
 use prost::bytes::Bytes;
 
-use crate::storage::tables::keys::{Id, IndexKey, Key};
+use crate::storage::StoreError;
+use crate::storage::tables::keys::{self, Id, IndexKey, Key, KeyList};
 use crate::storage::tables::{Action, AnyObject, Table};
 use crate::storage::watch::Change;
 
@@ -43,6 +44,34 @@ pub(crate) struct TxChange {
 }
 
 impl TxChange {
+    /// Computes the index changes of an action. `payload` is the encoded `object`, and `old` is the
+    /// stored object that an update replaces or a removal deletes.
+    pub(super) fn new(
+        action: Action,
+        object: AnyObject,
+        payload: Bytes,
+        old: Option<AnyObject>,
+    ) -> Result<TxChange, StoreError> {
+        // Compare the old and new index keys, so that only the differing entries are written.
+        let before = old.as_ref().map(AnyObject::index_keys).transpose()?;
+        let after = match action {
+            Action::Remove => KeyList::default(),
+            _ => object.index_keys()?,
+        };
+        let index = index_changes(&object, &before.unwrap_or_default(), &after);
+
+        Ok(TxChange {
+            row: keys::row(object.table(), object.id()).into(),
+            change: Arc::new(Change {
+                action,
+                old: if action == Action::Update { old } else { None },
+                object,
+            }),
+            payload,
+            index,
+        })
+    }
+
     pub(crate) fn table(&self) -> Table {
         self.change.object.table()
     }
@@ -51,6 +80,35 @@ impl TxChange {
     pub(crate) fn stored(&self) -> Option<&AnyObject> {
         (self.change.action != Action::Remove).then_some(&self.change.object)
     }
+}
+
+/// Compares an object's old and new index keys. Returns the entries to put (with the object's ID)
+/// and to delete (with `None`).
+fn index_changes(
+    object: &AnyObject,
+    before: &KeyList,
+    after: &KeyList,
+) -> Vec<(IndexKey, Option<Id>)> {
+    // Both lists are sorted, so one merge finds all differences.
+    let mut changes = Vec::new();
+    let mut owner = None;
+    let mut before = before.iter().peekable();
+    for key in after.iter() {
+        while let Some(removed) = before.next_if(|old| *old < key) {
+            changes.push((removed.to_owned(), None));
+        }
+        let unchanged = before.next_if(|old| *old == key).is_some();
+        // As in SwarmKit, an update points the name index at the updated object, even if the name
+        // is unchanged. This matters only for `Resource` objects, which can share a name because
+        // replayed updates do not check it.
+        let reclaimed = object.table() == Table::Resource && key.is_unique();
+        if !unchanged || reclaimed {
+            let owner = owner.get_or_insert_with(|| Id::from(object.id()));
+            changes.push((key.to_owned(), Some(owner.clone())));
+        }
+    }
+    changes.extend(before.map(|removed| (removed.to_owned(), None)));
+    changes
 }
 
 /// Changed rows and index entries, by row key and by plain (unhashed) index key.

@@ -65,6 +65,16 @@ pub(crate) struct DirtyRecords {
     counts_changed: bool,
 }
 
+impl DirtyRecords {
+    /// Splits off the name records.
+    pub(super) fn take_names(&mut self) -> DirtyRecords {
+        DirtyRecords {
+            names: std::mem::take(&mut self.names),
+            ..DirtyRecords::default()
+        }
+    }
+}
+
 impl Summary {
     /// Returns the number of objects in a table.
     pub(crate) fn count(&self, table: Table) -> u64 {

@@ -22,7 +22,7 @@ use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
 use crate::storage::records::{Query, Record, RecordTable, encoding};
 use crate::storage::tables::counts::TaskCounts;
-use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, LookupKeyBuilder};
+use crate::storage::tables::keys::{Id, Index, Key, LookupKeyBuilder};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 use crate::storage::watch::Change;
 use crate::storage::{By, StoreError};
@@ -420,12 +420,10 @@ impl Tx {
 
     /// Returns the ID of the object with this name, ignoring case, in a table with unique names.
     fn name_owner(&self, table: Table, name: &str) -> Result<Option<Id>, StoreError> {
-        let value = LookupKeyBuilder::new(table, Index::Name).text(&lower(name));
-        self.reader().unique_owner(&value.bytes())
+        self.reader().unique_owner(&name_key(table, name))
     }
 
-    /// Records a validated change. `payload` is the encoded `object`, and `old` is the stored
-    /// object that an update replaces or a removal deletes.
+    /// Records a validated change; see [`TxChange::new`].
     fn record(
         &mut self,
         action: Action,
@@ -433,27 +431,8 @@ impl Tx {
         payload: Bytes,
         old: Option<AnyObject>,
     ) -> Result<(), StoreError> {
-        let table = object.table();
-
-        // Compare the old and new index keys, so that only the differing entries are written.
-        let before = old.as_ref().map(AnyObject::index_keys).transpose()?;
-        let after = match action {
-            Action::Remove => KeyList::default(),
-            _ => object.index_keys()?,
-        };
-        let index = index_changes(&object, &before.unwrap_or_default(), &after);
-
-        let bytes = proposal::change_bytes(table, payload.len());
-        let change = TxChange {
-            row: keys::row(table, object.id()).into(),
-            change: Arc::new(Change {
-                action,
-                old: if action == Action::Update { old } else { None },
-                object,
-            }),
-            payload,
-            index,
-        };
+        let bytes = proposal::change_bytes(object.table(), payload.len());
+        let change = TxChange::new(action, object, payload, old)?;
 
         // The overlay lets later reads in this transaction see the change.
         self.own_overlay.apply(&change, OWN_SEQUENCE);
@@ -543,38 +522,15 @@ impl Tx {
 
 /// An error replaying a committed action.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReplayError {
+pub(in crate::storage) enum ReplayError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the object cannot be decoded: {0}")]
     Decode(#[from] prost::DecodeError),
 }
 
-/// Compares an object's old and new index keys. Returns the entries to put (with the object's ID)
-/// and to delete (with `None`).
-fn index_changes(
-    object: &AnyObject,
-    before: &KeyList,
-    after: &KeyList,
-) -> Vec<(IndexKey, Option<Id>)> {
-    // Both lists are sorted, so one merge finds all differences.
-    let mut changes = Vec::new();
-    let mut owner = None;
-    let mut before = before.iter().peekable();
-    for key in after.iter() {
-        while let Some(removed) = before.next_if(|old| *old < key) {
-            changes.push((removed.to_owned(), None));
-        }
-        let unchanged = before.next_if(|old| *old == key).is_some();
-        // As in SwarmKit, an update points the name index at the updated object, even if the name
-        // is unchanged. This matters only for `Resource` objects, which can share a name because
-        // replayed updates do not check it.
-        let reclaimed = object.table() == Table::Resource && key.is_unique();
-        if !unchanged || reclaimed {
-            let owner = owner.get_or_insert_with(|| Id::from(object.id()));
-            changes.push((key.to_owned(), Some(owner.clone())));
-        }
-    }
-    changes.extend(before.map(|removed| (removed.to_owned(), None)));
-    changes
+/// Returns the plain index key of a unique name, which ignores case.
+pub(super) fn name_key(table: Table, name: &str) -> Vec<u8> {
+    let key = LookupKeyBuilder::new(table, Index::Name);
+    key.text(&lower(name)).bytes()
 }

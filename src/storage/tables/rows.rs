@@ -7,7 +7,7 @@
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use super::keys;
+use super::keys::{self, KeyRef};
 use super::object::AnyObject;
 use super::table::Table;
 use crate::api::raftpb::ConfState;
@@ -85,6 +85,20 @@ pub(crate) fn put(
     })?;
     changes.put(family, key, &sealed);
     Ok(())
+}
+
+/// Writes the index entry of the object `owner`, or deletes the entry if there is no owner.
+pub(crate) fn put_index_entry(changes: &mut Changes<'_>, key: KeyRef<'_>, owner: Option<&str>) {
+    if !key.has_disk_entry() {
+        return;
+    }
+    let family = key.family();
+    let disk_key = key.disk_form(changes.db().hasher());
+    match owner {
+        Some(owner) if key.is_unique() => changes.put(family, &disk_key, owner.as_bytes()),
+        Some(_) => changes.put(family, &disk_key, &[]),
+        None => changes.delete(family, &disk_key),
+    }
 }
 
 /// Authenticates and decrypts a row.

@@ -46,9 +46,11 @@ const BACKUP_POINTS: [Failpoint; 5] = [
     ("backup::before_rename", 1, Trigger::BackUp),
 ];
 /// Failpoints in snapshot installation on a joining manager. Only `make soak` uses all of them.
-const INSTALL_POINTS: [&str; 5] = [
+const INSTALL_POINTS: [&str; 7] = [
     "snapshot::after_active",
     "snapshot::after_accept",
+    "snapshot::before_flush",
+    "snapshot::after_chunk",
     "snapshot::before_build",
     "snapshot::before_active",
     "snapshot::before_accept",
@@ -215,7 +217,7 @@ mod counted {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
     async fn crash_during_snapshot_install_recovers() {
-        for round in 0..scaled(20).min(2 * INSTALL_POINTS.len()) {
+        for round in 0..scaled(40).min(2 * INSTALL_POINTS.len()) {
             let point = INSTALL_POINTS[round % INSTALL_POINTS.len()];
             let first = Swarmd::start(&[]);
             first.compact_often().await;

@@ -7,7 +7,7 @@ use crate::scale::scaled;
 use prost::Message as _;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, Once};
 use std::time::{Duration, Instant};
 use swarm_manager::api::raftpb::{ConfState, SnapshotMetadata};
 use swarm_manager::api::types::store_action::Target;
@@ -246,7 +246,7 @@ fn snapshot_install_preserves_disk_reserve() {
         config
     });
     // Leave the 96 MiB that a manager keeps free, plus half of the 40 MB that the installation
-    // needs: 20 MB of configs, written to both the WAL and SST files.
+    // needs: twice the 20 MB of configs.
     disk.fill_leaving((96 + 20) << 20);
     let result = incoming.install(&|| true);
     assert!(matches!(result, Err(SnapshotError::Full)), "{result:?}");
@@ -254,6 +254,43 @@ fn snapshot_install_preserves_disk_reserve() {
     let result = incoming.install(&|| true).expect("space was freed");
     assert!(result.is_some());
     assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
+}
+
+/// The install writes no WAL, so it learns of the full disk only from a flush.
+#[test]
+#[ignore = "needs root: make test-integration"]
+fn snapshot_install_is_repeated_if_the_disk_fills_meanwhile() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
+        return;
+    };
+    let path = temp.path().join("state");
+    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+    let Member {
+        stores: _stores,
+        store,
+        dir,
+    } = open_member(&path, &ring);
+    let new_database = path.join("raft/db/2");
+    let incoming = Incoming::new(Arc::new(dir), store.clone());
+    receive_snapshot(&incoming, config);
+
+    // The install asks this before each chunk, when it has already checked for space.
+    let filled = Once::new();
+    let fill_and_continue = || {
+        filled.call_once(|| disk.fill_leaving(4 << 20));
+        true
+    };
+    let error = incoming.install(&fill_and_continue).expect_err("no space");
+    assert!(error.is_disk_full(), "{error}");
+    assert!(!new_database.exists());
+    assert_eq!(store.len(Table::Config), 0);
+
+    disk.remove_filler();
+    let result = incoming.install(&|| true).expect("space was freed");
+    assert!(result.is_some());
+    assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
+    assert!(check_store(&store).expect("check the store").is_clean());
 }
 
 #[test]

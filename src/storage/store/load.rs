@@ -1,0 +1,143 @@
+//! Bulk loading of a snapshot's objects into a new database.
+//!
+//! The result is the same as if a [`Store`](super::Store) had created the objects, but costs much
+//! less. Nothing reads the database yet, so no overlay, object cache or event is needed. And a
+//! crash discards the database, so the writes bypass RocksDB's WAL. A snapshot lists the rows in
+//! key order, so the table files do not overlap and RocksDB has no reason to rewrite them.
+//!
+//! RocksDB could also ingest table files that were written outside the database. Such files do not
+//! name their column family, without which the repair in `db::repair` would lose their rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::bytes::Bytes;
+
+use super::overlay::TxChange;
+use super::summary::{DirtyRecords, Summary};
+use super::tx::{ReplayError, name_key};
+use crate::storage::StoreError;
+use crate::storage::db::{Changes, Db};
+use crate::storage::tables::keys::{Id, IndexKey, Key};
+use crate::storage::tables::{Action, AnyObject, Table, rows};
+
+/// The number of index entries that are sorted and written together, which takes about 6 MB.
+/// RocksDB inserts adjacent keys much faster.
+pub(in crate::storage) const INDEX_ENTRIES_PER_BATCH: usize = 1 << 15;
+
+/// A writer that fills an empty database. Its writes are durable only after [`Db::flush`].
+pub(in crate::storage) struct Loader<'a> {
+    db: &'a Db,
+    /// The raft index at which all rows count as written.
+    index: u64,
+    /// The writes since the last commit.
+    changes: Changes<'a>,
+    /// The index entries that are not in `changes` yet, with the IDs of their objects.
+    index_entries: Vec<(IndexKey, Option<Id>)>,
+    summary: Summary,
+    dirty: DirtyRecords,
+    /// The greatest row key of each table.
+    last_rows: BTreeMap<Table, Key>,
+    /// The kinds of the `Resource` objects.
+    kinds: BTreeSet<String>,
+}
+
+impl<'a> Loader<'a> {
+    pub(in crate::storage) fn new(db: &'a Db, index: u64) -> Loader<'a> {
+        Loader {
+            db,
+            index,
+            changes: db.changes(),
+            index_entries: Vec::new(),
+            summary: Summary::default(),
+            dirty: DirtyRecords::default(),
+            last_rows: BTreeMap::new(),
+            kinds: BTreeSet::new(),
+        }
+    }
+
+    /// Validates and writes encoded objects. After an error, the database must be discarded.
+    pub(in crate::storage) fn add(
+        &mut self,
+        objects: Vec<(Table, Bytes)>,
+    ) -> Result<(), ReplayError> {
+        for (table, payload) in objects {
+            let object = AnyObject::decode(table, &payload)?;
+            let change = TxChange::new(Action::Create, object, payload, None)?;
+            self.check_name(&change.change.object)?;
+            self.check_id(table, &change.row)?;
+
+            rows::put(&mut self.changes, &change.row, self.index, &change.payload)?;
+            self.summary.apply(&change, &mut self.dirty);
+            self.kinds
+                .extend(change.change.object.kind().map(str::to_owned));
+            self.index_entries.extend(change.index);
+        }
+
+        // The other records of the summary are counts, which change until the last object.
+        if self.index_entries.len() >= INDEX_ENTRIES_PER_BATCH {
+            self.put_index_entries();
+            self.summary
+                .write(&self.dirty.take_names(), &mut self.changes)?;
+        }
+        Ok(self.commit()?)
+    }
+
+    /// Makes the last checks and writes.
+    pub(in crate::storage) fn finish(mut self) -> Result<(), ReplayError> {
+        // SwarmKit sends the `Resource` objects before the extensions that register their kinds.
+        let is_registered = |kind: &String| self.is_name_taken(Table::Extension, kind);
+        if !self.kinds.iter().all(is_registered) {
+            return Err(StoreError::NoKind.into());
+        }
+
+        self.put_index_entries();
+        self.summary.write(&self.dirty, &mut self.changes)?;
+        Ok(self.commit()?)
+    }
+
+    /// Rejects a name that the replay of a create would reject.
+    fn check_name(&self, object: &AnyObject) -> Result<(), StoreError> {
+        let table = object.table();
+        if !table.has_unique_names() || object.is_history() {
+            return Ok(());
+        }
+
+        let name = object.name().unwrap_or_default();
+        let is_reserved = table == Table::Extension && Table::from_name(&name).is_some();
+        if is_reserved || self.is_name_taken(table, &name) {
+            return Err(StoreError::NameConflict);
+        }
+        Ok(())
+    }
+
+    fn is_name_taken(&self, table: Table, name: &str) -> bool {
+        self.summary.name_owner(&name_key(table, name)).is_some()
+    }
+
+    /// Rejects a second row with the same key. Only a row that is out of order needs a lookup.
+    fn check_id(&mut self, table: Table, row: &Key) -> Result<(), StoreError> {
+        if self.last_rows.get(&table).is_none_or(|last| last < row) {
+            self.last_rows.insert(table, row.clone());
+            return Ok(());
+        }
+
+        self.commit()?;
+        match self.db.get(rows::family_of(table), row)? {
+            Some(_) => Err(StoreError::Exist),
+            None => Ok(()),
+        }
+    }
+
+    fn put_index_entries(&mut self) {
+        self.index_entries
+            .sort_unstable_by(|(a, _), (b, _)| a.plain.cmp(&b.plain));
+        for (key, owner) in self.index_entries.drain(..) {
+            rows::put_index_entry(&mut self.changes, key.as_ref(), owner.as_deref());
+        }
+    }
+
+    fn commit(&mut self) -> Result<(), StoreError> {
+        let changes = std::mem::replace(&mut self.changes, self.db.changes());
+        Ok(changes.commit_without_wal()?)
+    }
+}
