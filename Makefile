@@ -17,7 +17,7 @@ ALL_TARGETS = $(ALL_TESTS) --benches
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api lint doc build check-build release audit
+.PHONY: help demo test soak fuzz bench bench-compare bench-docker-api bench-storage lint doc build check-build release audit
 .PHONY: deps deps-test deps-integration test-integration
 .PHONY: check unit bins smoke cluster engine store wire test-slow test-compat mutants lint-workflows reference book
 
@@ -39,6 +39,7 @@ help:
 	@echo "make mutants      plant bugs in the path IN, or in the changes since BASE, and list those that no quick test finds"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
 	@echo "make bench-compare  swarmd beside Docker Engine managers (root; WORKLOADS chooses the commands)"
+	@echo "make bench-storage  backups, restores, joins and writes beside etcd (root; BASELINE adds another swarmd)"
 	@echo "make bench-docker-api  docker commands on a pair beside an Engine manager (root)"
 	@echo "make lint         formatting, clippy, shellcheck, documentation"
 	@echo "make lint-workflows  actionlint on the GitHub workflows (downloads)"
@@ -224,6 +225,10 @@ $(STORY_TARGETS): deps-integration
 	export PATH=$(abspath $(or $(RELEASE_DIR),$(TARGET_DIR)/debug)):$$PATH; $(WITH_NEWEST_ENGINE) \
 		SWARM_TEST_STORIES=$(@:-stories=) SWARM_TEST_JOBS=$(JOBS) $(if $(SEEDS),SWARM_TEST_SEED=$(SEEDS)) \
 		$(CARGO) test $(DEV) --lib no_story_is_worse -- --nocapture
+
+bench-storage: release
+	bash -ec 'source scripts/compat/lib/debian.sh; use_newer_etcd; exec "$$@"' bash \
+		$(BINARIES)/swarm-bench storage --etcd $(if $(BASELINE),--baseline $(BASELINE)) --dir $(TARGET_DIR)
 
 bench-docker-api: deps-integration
 	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^bench::/)'

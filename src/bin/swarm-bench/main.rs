@@ -16,6 +16,7 @@ mod plan;
 mod requests;
 mod services;
 mod stacks;
+mod storage;
 mod testbed;
 mod timing;
 mod writes;
@@ -35,6 +36,7 @@ Examples:
   swarm-bench writes --managers 3 --callers 64
   swarm-bench failover --managers 3 --runs 20
   swarm-bench join --state-mb 150 --mbit 50
+  swarm-bench storage --etcd
   swarm-bench agents 1000
   swarm-bench orchestrate --work mix --engine
   swarm-bench plan --nodes 100 --tasks 30000 --configs-mb 500
@@ -58,6 +60,8 @@ enum Command {
     Failover(failover::FailoverArgs),
     /// Measure write latency while a manager joins over a slow link, is killed or is frozen
     Join(join::JoinArgs),
+    /// Measure backups, restores, joins and writes, beside etcd or another build
+    Storage(storage::StorageArgs),
     /// Join simulated nodes to a running manager
     Agents(agents::AgentsArgs),
     /// Measure how fast services converge on simulated nodes
@@ -109,6 +113,7 @@ async fn run(Cli { format, command }: Cli) -> anyhow::Result<()> {
         Command::Writes(args) => writes::run(format, args).await,
         Command::Failover(args) => failover::run(format, args).await,
         Command::Join(args) => join::run(format, args).await,
+        Command::Storage(args) => storage::run(format, args).await,
         Command::Agents(args) => agents::run(format, args, shutdown_signal()).await,
         Command::Orchestrate(args) => orchestrate::run(format, args).await,
         Command::Plan(args) => plan::run(format, args).await,

@@ -15,6 +15,9 @@ pub type Control = ControlClient<Channel>;
 /// Time allowed for a cluster to elect a leader and serve requests.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The size of the configs with which a store is filled.
+pub const LARGE_CONFIG_BYTES: usize = 400_000;
+
 /// Returns annotations that hold only a name.
 pub fn named(name: impl Into<String>) -> Option<Annotations> {
     Some(Annotations {
@@ -62,13 +65,16 @@ pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Resul
 
 /// Adds about `total_bytes` of incompressible configs to the store.
 pub async fn fill_with_configs(control: &mut Control, total_bytes: u64) -> tonic::Result<()> {
-    const CONFIG_BYTES: usize = 400_000;
-    for _ in 0..total_bytes.div_ceil(CONFIG_BYTES as u64) {
-        let mut data = vec![0; CONFIG_BYTES];
-        rand::fill(&mut data[..]);
-        create_config(control, data).await?;
+    for _ in 0..total_bytes.div_ceil(LARGE_CONFIG_BYTES as u64) {
+        create_config(control, random_bytes(LARGE_CONFIG_BYTES)).await?;
     }
     Ok(())
+}
+
+pub fn random_bytes(count: usize) -> Vec<u8> {
+    let mut bytes = vec![0; count];
+    rand::fill(&mut bytes[..]);
+    bytes
 }
 
 /// Attempts one small write. Gives up quickly, since the write may have been forwarded to a dead

@@ -15,6 +15,7 @@ use tokio::process::{Child, Command};
 use crate::cluster::usage::Usage;
 use crate::cluster::{Cluster, ClusterArgs, Manager};
 use crate::requests::{Control, join_tokens};
+use crate::services::{bare_container, create_service, service_spec};
 use swarm_manager::api::list::ListRequest as _;
 use swarm_manager::api::types::*;
 
@@ -23,6 +24,8 @@ const AGENTS_NICE: i32 = -10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before each scrape of an Engine's metrics. A scrape costs it a few milliseconds of CPU.
 const SCRAPE_DELAY: Duration = Duration::from_millis(50);
+/// The size of each service in [`Testbed::start_large_services`].
+const LARGE_SERVICE_REPLICAS: u64 = 1_000;
 /// Number of services whose status is polled at a time.
 const SERVICES_PER_POLL: usize = 50;
 
@@ -47,7 +50,11 @@ impl Testbed {
         managers: u8,
         timeout: Duration,
     ) -> anyhow::Result<Testbed> {
-        let cluster = Cluster::start(args, managers).await?;
+        Testbed::on_cluster(Cluster::start(args, managers).await?, timeout).await
+    }
+
+    /// Takes over a running cluster.
+    pub async fn on_cluster(cluster: Cluster, timeout: Duration) -> anyhow::Result<Testbed> {
         let leader_position = cluster.wait_healthy().await?;
         Ok(Testbed {
             agents: None,
@@ -134,6 +141,23 @@ impl Testbed {
             return self.engine_gauge("swarm_manager_tasks_total").await;
         }
         self.leader().object_count("task").await
+    }
+
+    /// Creates services of [`LARGE_SERVICE_REPLICAS`] with `tasks` replicas in all, and waits until
+    /// they run.
+    pub async fn start_large_services(&self, tasks: u64) -> anyhow::Result<()> {
+        let specs = (0..tasks)
+            .step_by(LARGE_SERVICE_REPLICAS as usize)
+            .map(|earlier_tasks| {
+                let replicas = LARGE_SERVICE_REPLICAS.min(tasks - earlier_tasks);
+                service_spec(replicas, bare_container(), None)
+            });
+
+        // Send all requests at once. Otherwise each would wait behind the writes that create the
+        // tasks of the earlier services.
+        let requests = specs.map(|spec| create_service(&self.control, spec));
+        let service_ids = futures::future::try_join_all(requests).await?;
+        self.wait_running(&service_ids, tasks).await
     }
 
     /// Waits until the services run all their tasks, `replicas` in total. If the leader is an

@@ -32,10 +32,10 @@ pub async fn retry<T>(
 }
 
 /// Returns the given percentiles (0 to 100) of `samples`, or zeros if there are none.
-pub fn percentiles<const N: usize>(
-    mut samples: Vec<Duration>,
+pub fn percentiles<T: Copy + Default + Ord, const N: usize>(
+    mut samples: Vec<T>,
     percents: [usize; N],
-) -> [Duration; N] {
+) -> [T; N] {
     samples.sort_unstable();
     percents.map(|percent| {
         let sample = samples

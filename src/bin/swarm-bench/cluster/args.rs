@@ -33,6 +33,14 @@ impl ClusterArgs {
         Ok(())
     }
 
+    /// Returns the path of a program of the same build as `swarmd`.
+    pub fn program(&self, name: &str) -> anyhow::Result<PathBuf> {
+        match &self.swarmd {
+            Some(swarmd) => Ok(swarmd.with_file_name(name)),
+            None => sibling_program(name),
+        }
+    }
+
     /// Rejects `--engine`, for benchmarks that depend on features of `swarmd`.
     pub fn require_swarmd(&self) -> anyhow::Result<()> {
         anyhow::ensure!(!self.engine, "this benchmark does not support --engine");

@@ -266,7 +266,7 @@ impl Drop for Manager {
 
 /// Returns a free port on a random loopback address. On 127.0.0.1 itself, any outgoing connection
 /// could be given that port as its source port while the manager restarts.
-fn unused_loopback_addr() -> std::io::Result<SocketAddr> {
+pub fn unused_loopback_addr() -> std::io::Result<SocketAddr> {
     let octet = || rand::random_range(1..255);
     TcpListener::bind((Ipv4Addr::new(127, octet(), octet(), octet()), 0))?.local_addr()
 }

@@ -7,15 +7,17 @@ mod engine;
 mod manager;
 pub mod usage;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use tempfile::TempDir;
 
 use crate::requests::join_tokens;
 use crate::timing::retry;
 pub use args::{ClusterArgs, sibling_program};
 use manager::JoinTarget;
-pub use manager::Manager;
+pub use manager::{Manager, unused_loopback_addr};
 
 /// Time allowed for all managers to join and catch up, at startup and after a restart.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
@@ -23,7 +25,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 /// A running cluster. Dropping it kills its processes and removes its directory.
 pub struct Cluster {
     pub managers: Vec<Manager>,
-    dir: tempfile::TempDir,
+    dir: TempDir,
 }
 
 impl Cluster {
@@ -31,7 +33,16 @@ impl Cluster {
     pub async fn start(args: &ClusterArgs, manager_count: u8) -> anyhow::Result<Cluster> {
         let dir = tempfile::tempdir_in(&args.dir)
             .with_context(|| format!("cannot create a directory in {}", args.dir.display()))?;
-        let first = Manager::start(args, dir.path().join("0"), None).await?;
+        Cluster::start_in(dir, args, manager_count).await
+    }
+
+    /// Like [`Self::start`], in a directory that may already hold the first manager's state.
+    pub async fn start_in(
+        dir: TempDir,
+        args: &ClusterArgs,
+        manager_count: u8,
+    ) -> anyhow::Result<Cluster> {
+        let first = Manager::start(args, Cluster::state_dir(&dir, 0), None).await?;
         let mut cluster = Cluster {
             managers: vec![first],
             dir,
@@ -46,6 +57,11 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Returns the state directory of a manager of the cluster in `dir`.
+    pub fn state_dir(dir: &TempDir, number: u8) -> PathBuf {
+        dir.path().join(number.to_string())
+    }
+
     /// Starts a manager that joins through the first one, without waiting for it to catch up.
     /// `number` names its state directory.
     pub async fn start_joiner(&self, args: &ClusterArgs, number: u8) -> anyhow::Result<Manager> {
@@ -54,7 +70,7 @@ impl Cluster {
             addr: first.addr.to_string(),
             token: join_tokens(&first.control().await?).await?.manager,
         };
-        Manager::start(args, self.dir.path().join(number.to_string()), Some(target)).await
+        Manager::start(args, Cluster::state_dir(&self.dir, number), Some(target)).await
     }
 
     /// Waits until there is a leader and all managers are caught up. Returns the leader's position

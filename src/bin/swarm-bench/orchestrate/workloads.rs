@@ -23,8 +23,6 @@ use swarm_manager::services::model::tasks::lifecycle::SETTLING_TIME;
 
 /// A subnet with a million addresses.
 const LARGE_SUBNET: &str = "10.128.0.0/12";
-/// The size of each service in [`Run::create_large_services`].
-const LARGE_SERVICE_REPLICAS: u64 = 1_000;
 /// Number of stacks that are deployed at the same time.
 const CONCURRENT_DEPLOYS: usize = 8;
 /// The update parallelism that replaces all tasks at once.
@@ -175,22 +173,12 @@ impl Run {
         self.record(&stopwatch, work).await
     }
 
-    /// Measures the start of all tasks, in services of [`LARGE_SERVICE_REPLICAS`].
+    /// Measures the start of all tasks, in large services.
     pub async fn create_large_services(&mut self) -> Result<()> {
         self.testbed.add_nodes(self.nodes).await?;
 
         let stopwatch = Stopwatch::start(&self.testbed).await?;
-        let specs = (0..self.tasks)
-            .step_by(LARGE_SERVICE_REPLICAS as usize)
-            .map(|earlier_tasks| {
-                let replicas = LARGE_SERVICE_REPLICAS.min(self.tasks - earlier_tasks);
-                service_spec(replicas, bare_container(), None)
-            });
-        // Send all requests at once. Otherwise each would wait behind the writes that create the
-        // tasks of the earlier services.
-        let requests = specs.map(|spec| services::create_service(&self.testbed.control, spec));
-        let service_ids = futures::future::try_join_all(requests).await?;
-        self.testbed.wait_running(&service_ids, self.tasks).await?;
+        self.testbed.start_large_services(self.tasks).await?;
         let work = format!("{} tasks on {} nodes", self.tasks, self.nodes);
         self.record(&stopwatch, work).await
     }
