@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit, Signal, kill_process_group};
@@ -75,6 +75,14 @@ pub(crate) fn command(program: &str) -> Command {
     command
 }
 
+/// Returns a command that runs a hidden subcommand of `swarmd`. It uses the program that runs now,
+/// even if an upgrade has replaced or removed its file.
+pub(crate) fn own_program(subcommand: &str) -> Command {
+    let mut command = command("/proc/self/exe");
+    command.arg0("swarmd").arg(subcommand);
+    command
+}
+
 /// Returns a command that runs an operator's script, with the environment of this process.
 pub(crate) fn shell(script: &str) -> tokio::process::Command {
     let mut shell = command("/bin/sh");
@@ -88,27 +96,13 @@ pub(crate) fn environment() -> impl Iterator<Item = (OsString, OsString)> {
     std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"SWARM_"))
 }
 
-/// A lock that is held while a command starts, so that its retries cannot pile up threads and
-/// processes behind a start that hangs.
-#[derive(Default)]
-pub(crate) struct StartLock(Arc<tokio::sync::Mutex<()>>);
-
 /// A child that is killed on drop, with the processes that it has started.
 pub(crate) struct ProcessGroup(pub tokio::process::Child);
 
 impl ProcessGroup {
-    /// Starts `command` from the blocking pool. The child closes its copies of our files before it
-    /// runs its program, and that hangs if a backup has a file open on a share that hangs.
-    pub(crate) async fn spawn(
-        mut command: tokio::process::Command,
-        starting: &StartLock,
-    ) -> io::Result<ProcessGroup> {
-        let turn = starting.0.clone().lock_owned().await;
-        crate::runtime::blocking(move || {
-            let _turn = turn;
-            command.spawn().map(ProcessGroup)
-        })
-        .await
+    /// Starts `command` from the blocking pool, because forking a large process takes a while.
+    pub(crate) async fn spawn(mut command: tokio::process::Command) -> io::Result<ProcessGroup> {
+        crate::runtime::blocking(move || command.spawn().map(ProcessGroup)).await
     }
 }
 

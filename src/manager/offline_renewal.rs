@@ -26,6 +26,7 @@ use crate::identity::{CaPassphrases, Clock, KeyFile, NodeKey, PrivateKey, Unlock
 use crate::services::rpc::ca::signer::load_local_signer;
 use crate::storage::Store;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::external;
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 
 /// The result of an offline renewal. Validity periods are `(not_before, not_after)` in Unix
@@ -50,7 +51,7 @@ impl InvalidEngineCertificate {
     /// Looks into an Engine's data root. Returns `None` if the certificate is valid or unreadable.
     pub fn find(data_root: &Path, clock: &Clock) -> Option<InvalidEngineCertificate> {
         let path = data_root.join("swarm/certificates/swarm-node.crt");
-        let chain = Certificate::parse_bundle(&files::read(&path).ok()?).ok()?;
+        let chain = Certificate::parse_bundle(&external::file::read(&path).ok()?).ok()?;
         let certificate = chain.into_iter().next()?;
         let is_invalid = certificate.check_validity(0, clock.now()).is_err();
         is_invalid.then_some(InvalidEngineCertificate { path, certificate })

@@ -22,6 +22,7 @@
 //! * [`tables`]: object schemas and the row and index formats.
 //! * [`records`]: the tables of the state for which SwarmKit has no kind of object.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
+//! * [`external`]: paths outside the state directory, which may hang.
 //! * [`recovery`], [`snapshot`], [`dek_rotation`], [`backup`], [`inspect`]: operations on all data.
 //!
 //! See `docs/design/storage.md` for the design and its rationale.
@@ -33,6 +34,7 @@ pub mod db;
 pub mod dek_rotation;
 pub mod dir;
 pub(crate) mod error;
+pub mod external;
 pub(crate) mod failure;
 pub mod inspect;
 pub mod log;

@@ -3,14 +3,15 @@
 
 use std::fs::{File, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output};
 use std::time::Duration;
 
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 /// Reports a skipped test, or fails if all tests are required.
 pub fn skip(reason: &str) {
@@ -256,6 +257,62 @@ impl Drop for FaultyMount {
     fn drop(&mut self) {
         // Closing the device fails the calls that wait.
         drop(self.fuse.take());
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(&self.path)
+            .status();
+    }
+}
+
+/// A FUSE file system that shows another directory, and whose process can be stopped.
+pub struct FuseShare {
+    path: PathBuf,
+    server: Child,
+}
+
+impl FuseShare {
+    /// Creates both directories, and mounts `source` at `path`. Returns `None` without privileges.
+    pub fn mount(source: &Path, path: &Path) -> Option<FuseShare> {
+        for directory in [source, path] {
+            std::fs::create_dir_all(directory).expect("create the directory");
+        }
+        let device = || std::fs::metadata(path).expect("stat the share").dev();
+        let local_device = device();
+
+        let server = Command::new("bindfs")
+            .arg("-f")
+            .args([source, path])
+            .spawn();
+        if let Ok(mut server) = server {
+            while server.try_wait().expect("poll bindfs").is_none() {
+                if device() != local_device {
+                    let path = path.to_owned();
+                    return Some(FuseShare { path, server });
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+        skip("needs bindfs, and root with CAP_SYS_ADMIN and /dev/fuse to mount a share");
+        None
+    }
+
+    /// Stops the process, so that every call waits.
+    pub fn freeze(&self) {
+        let pid = Pid::from_child(&self.server);
+        kill_process(pid, Signal::STOP).expect("stop bindfs");
+        waitpid(Some(pid), WaitOptions::UNTRACED).expect("wait until bindfs has stopped");
+    }
+
+    pub fn thaw(&self) {
+        kill_process(Pid::from_child(&self.server), Signal::CONT).expect("continue bindfs");
+    }
+}
+
+impl Drop for FuseShare {
+    fn drop(&mut self) {
+        // The end of the process fails the calls that wait.
+        let _ = self.server.kill();
+        let _ = self.server.wait();
         let _ = Command::new("umount")
             .arg("--lazy")
             .arg(&self.path)

@@ -115,6 +115,9 @@ pub enum Command {
     /// Make a plan for the manager that has started this process
     #[command(hide = true)]
     RunPlan,
+    /// Use a share for the manager that has started this process
+    #[command(hide = true)]
+    RunHelper,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum, strum_macros::Display)]

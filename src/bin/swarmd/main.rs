@@ -34,6 +34,7 @@ use swarm_manager::node::{NodeConfig, NodeError, offline, plan};
 use swarm_manager::raft::RecoveryRequest;
 use swarm_manager::spawn::raise_open_files_limit;
 use swarm_manager::storage::dir::state_dir::StateDir;
+use swarm_manager::storage::external::helper;
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
 const EXIT_USAGE: u8 = 2;
@@ -80,6 +81,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         Some(Command::Completion { shell }) => print_completion::<Cli>(shell, "swarmd")?,
         Some(Command::ManPages { dir }) => clap_mangen::generate_to(Cli::command(), dir)?,
         Some(Command::RunPlan) => plan::run()?,
+        Some(Command::RunHelper) => helper::run()?,
         Some(Command::Leave {
             state_dir, force, ..
         }) => runtime::build()?.block_on(leave::run(&state_dir, force))?,
@@ -117,6 +119,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
 fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     start_logging(cli.node.log_level, cli.node.log_json)?;
     raise_open_files_limit();
+    helper::enable();
 
     if cli.node.dry_run {
         let dir = StateDir::open_shared(&cli.node.state_dir)?;

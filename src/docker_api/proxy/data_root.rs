@@ -14,20 +14,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use tokio::sync::{Semaphore, oneshot};
 
-use crate::runtime::STALL_TIMEOUT;
 use crate::storage::backup::mirror;
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::FILE_MODE;
+use crate::storage::external::file;
+use crate::storage::external::workers::Workers;
 
 /// The name of the mark. It has no leading dot, so that `rm -r /var/lib/docker/*` removes it.
 const MARK_FILE: &str = "swarmd-pair";
 /// The file with the Engine's addresses, which exists while the Engine is in a swarm.
 pub(crate) const SWARM_STATE_FILE: &str = "swarm/docker-state.json";
 
-/// Limits the threads that a hung data root can hold.
-static THREADS: Semaphore = Semaphore::const_new(4);
+static WORKERS: Workers = Workers::new();
 
 /// The path of a data root. Its disk may hang, so each access has a deadline.
 #[derive(Clone, Default)]
@@ -43,27 +42,17 @@ impl DataRoot {
         &self.0
     }
 
-    /// Calls `work` with the path, and fails if that takes longer than [`STALL_TIMEOUT`].
+    /// Calls `work` with the path, on a worker; see [`Workers::access`].
     pub(crate) async fn access<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let path = self.0.clone();
-        let run = async {
-            let permit = THREADS.acquire().await.map_err(io::Error::other)?;
-            let (done, result) = oneshot::channel();
-            std::thread::Builder::new().spawn(move || {
-                let _ = done.send(work(&path));
-                drop(permit);
-            })?;
-            result.await.map_err(io::Error::other)?
-        };
-        tokio::time::timeout(STALL_TIMEOUT, run).await?
+        WORKERS.access(&self.0, work).await
     }
 
     /// Returns whether the Engine was last paired as the node `node_id` with this data root.
     pub(crate) async fn has_mark(&self, node_id: &str) -> io::Result<bool> {
-        let read = |root: &Path| files::if_exists(std::fs::read(root.join(MARK_FILE)));
+        let read = |root: &Path| files::if_exists(file::read(&root.join(MARK_FILE)));
         Ok(self.access(read).await?.as_deref() == Some(node_id.as_bytes()))
     }
 
@@ -78,7 +67,7 @@ impl DataRoot {
             // A running Engine still reports its node ID after its disk has been unmounted or
             // wiped. The empty directory must not get the mark then.
             std::fs::metadata(root.join(SWARM_STATE_FILE))?;
-            files::replace(&root.join(MARK_FILE), node_id.as_bytes(), FILE_MODE)
+            file::replace(&root.join(MARK_FILE), node_id.as_bytes(), FILE_MODE)
         })
         .await
     }

@@ -1,7 +1,6 @@
 //! The manager's handle on the child process of a plan. `node::plan` is the other side.
 
 use std::io;
-use std::os::unix::process::CommandExt as _;
 use std::process::Stdio;
 
 use futures::StreamExt as _;
@@ -11,9 +10,6 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use super::pipe::{self, FRAME_BYTES_MAX, Reply, Setup};
 use crate::spawn;
 use crate::storage::crypto::seal::DekRing;
-
-/// The program that runs now, even if an upgrade has replaced or removed its file.
-const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// A running `swarmd run-plan`. It is killed on drop.
 pub(super) struct Child {
@@ -25,8 +21,7 @@ pub(super) struct Child {
 impl Child {
     /// Starts the process. Blocks until its program is loaded.
     pub(super) fn spawn() -> io::Result<Child> {
-        let mut command = spawn::command(OWN_PROGRAM);
-        command.arg0("swarmd").arg("run-plan");
+        let mut command = spawn::own_program("run-plan");
         // Lookups in a registry need the settings of proxies and certificates.
         command.envs(spawn::environment());
         command.stdin(Stdio::piped()).stdout(Stdio::piped());

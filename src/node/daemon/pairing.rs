@@ -59,6 +59,7 @@ use crate::storage::backup::mirror;
 use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::external;
 
 /// The stream of the Engine's events with the type `volume` and the action `destroy`.
 const VOLUME_REMOVALS_URI: &str =
@@ -649,12 +650,17 @@ impl Pairing {
 
         // If the old host's directory was copied here while Docker ran, the Engine would take its
         // key and tasks from there, and ignore the token.
-        for name in ["certificates", "worker"] {
-            let path = swarm.swarm_dir().join(name);
-            if let Err(error) = files::if_exists(tokio::fs::remove_dir_all(&path).await) {
-                tracing::warn!(?path, %error, "cannot remove copied state of the Docker Engine");
+        let remove_copied_state = |root: &Path| {
+            for name in ["swarm/certificates", "swarm/worker"] {
+                let path = root.join(name);
+                if let Err(error) = files::remove_directory(&path) {
+                    tracing::warn!(?path, %error, "cannot remove copied state of the Docker Engine");
+                }
             }
-        }
+            Ok(())
+        };
+        // A removal that hangs may finish later, so the Engine must not get its new key meanwhile.
+        swarm.data_root.access(remove_copied_state).await?;
         Ok(Some(token))
     }
 
@@ -953,7 +959,7 @@ impl Pairing {
             return Ok(None);
         }
 
-        let read = |root: &Path| std::fs::read(root.join(SWARM_STATE_FILE));
+        let read = |root: &Path| external::file::read(&root.join(SWARM_STATE_FILE));
         let state = swarm.data_root.access(read).await?;
         let state: Value = serde_json::from_slice(&state)?;
         Ok(state["RemoteAddr"].as_str().map(str::to_owned))

@@ -1,6 +1,7 @@
 //! The check of this host's volumes after a restore. The leader says which volumes to look at; see
 //! [`awaited`](crate::services::model::volumes::awaited).
 
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -17,11 +18,18 @@ use crate::api::admin::restore_client::RestoreClient;
 use crate::api::admin::{AwaitedVolume, CheckVolumesRequest, CheckVolumesResponse, VolumeCheck};
 use crate::docker_api::proxy::Upstream;
 use crate::node::control::RPC_TIMEOUT;
+use crate::runtime::Progress;
+use crate::storage::dir::files;
+use crate::storage::external;
+use crate::storage::external::workers::Workers;
 
 /// The interval at which a host with missing volumes asks whether an operator has accepted one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of directories beyond which a volume counts as having data, although no file was seen yet.
 const DIRECTORIES_MAX: usize = 10_000;
+
+/// Each volume has a worker of its own, because it may bind a directory on another disk.
+static WORKERS: Workers = Workers::new();
 
 /// A client that answers the leader's questions about the volumes of one Engine.
 #[derive(Clone)]
@@ -87,7 +95,8 @@ impl VolumeChecker {
         });
 
         // The operator must copy the files to where the Engine mounts them from.
-        let path = bind_source(&stored_options(&path).await).unwrap_or(path);
+        let stored = stored_options(&path).await.unwrap_or_default();
+        let path = bind_source(&stored).unwrap_or(path);
         VolumeCheck {
             volume: Some(volume),
             has_data,
@@ -106,7 +115,7 @@ impl VolumeChecker {
         // On the host that made the backup, an empty volume is not a sign of a missing copy.
         let is_original = !self.is_new_host
             && volume.state() == State::Unchecked
-            && tokio::fs::try_exists(path).await?;
+            && WORKERS.access(path, Path::try_exists).await?;
         if let Some(listed) = &listed
             && (is_original || listed["Driver"] != "local")
         {
@@ -114,7 +123,7 @@ impl VolumeChecker {
         }
 
         // The Engine lists a copied volume without its options, although it mounts the device.
-        let stored = stored_options(path).await;
+        let stored = stored_options(path).await?;
         if let Some(options) = device_options(&stored) {
             if listed.is_none() {
                 self.register_device(&volume.name, options).await?;
@@ -140,12 +149,11 @@ impl VolumeChecker {
     /// Registers the copied volumes that the backup does not know, such as that of a newer database.
     /// A volume with a quota is left to the Engine's next start, which reads its options.
     pub(super) async fn register_others(&self) -> anyhow::Result<()> {
-        let mut entries = tokio::fs::read_dir(self.data_root.join("volumes")).await?;
-        while let Some(entry) = entries.next_entry().await? {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let path = entry.path().join("_data");
-            let metadata = tokio::fs::metadata(&path).await;
-            if !metadata.is_ok_and(|metadata| metadata.is_dir()) || is_anonymous(&name) {
+        let volumes = self.data_root.join("volumes");
+        for directory in WORKERS.access(&volumes, files::children).await? {
+            let name = directory.file_name().unwrap_or_default().to_string_lossy();
+            let path = directory.join("_data");
+            if is_anonymous(&name) || !WORKERS.access(&path, |path| Ok(path.is_dir())).await? {
                 continue;
             }
             let listed = self.engine.get(&format!("/volumes/{name}")).await;
@@ -153,14 +161,14 @@ impl VolumeChecker {
                 continue;
             }
 
-            let stored = stored_options(&path).await;
+            let stored = stored_options(&path).await?;
             let registered = match device_options(&stored) {
                 Some(options) => self.register_device(&name, options).await,
                 None if stored.is_null() => self.register(&name, &path).await,
                 None => continue,
             };
             if let Err(error) = registered {
-                tracing::warn!(name, %error, "cannot register copied volume");
+                tracing::warn!(%name, %error, "cannot register copied volume");
             }
         }
         Ok(())
@@ -179,12 +187,15 @@ impl VolumeChecker {
     /// The first container would do that too. But the Engine then gives the directory to root with
     /// the mode 0755, on which a database that runs as another user does not start.
     async fn register(&self, name: &str, path: &Path) -> anyhow::Result<()> {
-        let copied = tokio::fs::metadata(path).await?;
+        let copied = WORKERS.access(path, Path::metadata).await?;
         let request = json!({ "Name": name, "Driver": "local" });
         let created = self.engine.post("/volumes/create", Some(request)).await;
 
-        std::os::unix::fs::chown(path, Some(copied.uid()), Some(copied.gid()))?;
-        tokio::fs::set_permissions(path, copied.permissions()).await?;
+        let restore_owner = move |path: &Path| {
+            std::os::unix::fs::chown(path, Some(copied.uid()), Some(copied.gid()))?;
+            fs::set_permissions(path, copied.permissions())
+        };
+        WORKERS.access(path, restore_owner).await?;
         created?;
         Ok(())
     }
@@ -196,10 +207,13 @@ pub(super) fn is_anonymous(name: &str) -> bool {
 }
 
 /// Reads the options that the Engine keeps beside a volume's directory `path`. Returns `null` if
-/// there are none.
-async fn stored_options(path: &Path) -> Value {
-    let bytes = tokio::fs::read(path.with_file_name("opts.json")).await;
-    serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+/// there are none, and fails if the disk hangs.
+async fn stored_options(path: &Path) -> io::Result<Value> {
+    let read = |file: &Path| Ok(external::file::read(file).unwrap_or_default());
+    let bytes = WORKERS
+        .access(&path.with_file_name("opts.json"), read)
+        .await?;
+    Ok(serde_json::from_slice(&bytes).unwrap_or_default())
 }
 
 /// Converts [`stored_options`] to those of `docker volume create`, if they name a device.
@@ -228,16 +242,26 @@ fn bind_source(stored: &Value) -> Option<PathBuf> {
 /// An aborted `rsync` leaves only directories. A copy that has gone one level too deep, as into
 /// `_data/_data`, does not count either, because a database would not find it and start afresh.
 async fn has_files(path: &Path, name: &str) -> io::Result<bool> {
+    let name = name.to_owned();
+    WORKERS
+        .access(path, move |path| search_for_file(path, &name))
+        .await
+}
+
+/// Does the search of [`has_files`]. Blocks.
+fn search_for_file(path: &Path, name: &str) -> io::Result<bool> {
     let misplaced = [path.join("_data"), path.join(name).join("_data")];
     let mut unread = vec![path.to_owned()];
     let mut directory_count = 0;
     while let Some(directory) = unread.pop() {
-        let mut entries = match tokio::fs::read_dir(directory).await {
+        Progress::report();
+        let entries = match fs::read_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             entries => entries?,
         };
-        while let Some(entry) = entries.next_entry().await? {
-            if !entry.file_type().await?.is_dir() {
+        for entry in entries {
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
                 return Ok(true);
             }
             directory_count += 1;

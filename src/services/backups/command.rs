@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::api::time;
 use crate::runtime::{Backoff, blocking};
-use crate::spawn::{self, ProcessGroup, StartLock};
+use crate::spawn::{self, ProcessGroup};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -154,12 +154,11 @@ impl CommandRunner {
     pub(super) async fn run(&self) {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut time_limit = TIME_LIMIT_MIN;
-        let starting = StartLock::default();
         let mut job = self.next_job().await;
         loop {
             job.stage.send_replace(Stage::Running);
             let started = Instant::now();
-            let result = run_script(&self.script, &job.backup, time_limit, &starting).await;
+            let result = run_script(&self.script, &job.backup, time_limit).await;
             time_limit = next_time_limit(started.elapsed());
 
             if let Err(error) = result {
@@ -233,16 +232,11 @@ fn next_time_limit(previous: Duration) -> Duration {
 }
 
 /// Runs `script` with the backup's path in `$BACKUP`. Its output goes to this process's log.
-async fn run_script(
-    script: &str,
-    backup: &Path,
-    time_limit: Duration,
-    starting: &StartLock,
-) -> io::Result<()> {
+async fn run_script(script: &str, backup: &Path, time_limit: Duration) -> io::Result<()> {
     let mut command = spawn::shell(script);
     command.env("BACKUP", backup);
     let run = async {
-        let mut shell = ProcessGroup::spawn(command, starting).await?;
+        let mut shell = ProcessGroup::spawn(command).await?;
         shell.0.wait().await
     };
     let Ok(status) = timeout(time_limit, run).await else {

@@ -14,7 +14,7 @@
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
 //! is also logged and retried. So is a failed `--backup-command`; see `command`. Damage that a
 //! backup suffers later is found by `scrub`. Any path outside the state directory may hang, and is
-//! therefore used only through `workers`.
+//! therefore used only through [`external`].
 
 mod capture;
 mod command;
@@ -24,9 +24,9 @@ mod scrub;
 mod stopped;
 pub(crate) mod unprotected;
 mod unsaved;
-mod workers;
 
 use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
@@ -57,14 +57,15 @@ use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{StateDir, StateDirError, create_dir, require_allowed};
+use crate::storage::external;
+use crate::storage::external::share::is_on_share;
+use crate::storage::external::workers::{Job, Worker, WorkerError, Workers};
 use crate::storage::failure::FailureKind;
 use crate::storage::{Interest, ReadTx, RecordTable, Store, StoreError, Table};
 use command::{CommandError, CommandRunner, Ticket};
 use scrub::Scrubber;
-use workers::{Job, Worker, Workers};
 
 pub use stopped::{OfflineBackupOptions, back_up_stopped};
-pub use workers::WorkerError;
 
 /// Directory under `raft/` that holds the checkpoint of each backup in progress.
 const STAGING_DIR: &str = "backup";
@@ -248,7 +249,7 @@ impl Backups {
             command: script.map(|script| CommandRunner::new(script, &parts.state_dir)),
             parts,
             live: Arc::downgrade(&live),
-            workers: Workers::default(),
+            workers: Workers::new(),
             tidied: Once::new(),
             shared_files: Mutex::default(),
             state: Mutex::default(),
@@ -292,10 +293,13 @@ impl Backups {
 
     pub(crate) fn state(&self) -> BackupState {
         let mut state = self.state.lock().clone();
-        if let Some(error) = self.find_hang(&[Job::Backup, Job::List, Job::Scrub]) {
+        if let Some(directory) = &self.options().directory
+            && let Some(error) = self.find_hang(&[Job::Backup, Job::List, Job::Scrub], directory)
+        {
             state.error = Some((error.to_string(), unix_now()));
         }
-        if let Some(error) = self.find_hang(&[Job::Mirror, Job::ScrubMirror]) {
+        if let Some(error) = self.find_hang(&[Job::Mirror, Job::ScrubMirror], self.mirror_job_dir())
+        {
             state.mirror_error = Some(error.to_string());
         }
 
@@ -308,11 +312,15 @@ impl Backups {
         state
     }
 
-    /// Returns the error of the first of `jobs` that hangs for the default directory.
-    fn find_hang(&self, jobs: &[Job]) -> Option<WorkerError> {
-        let directory = self.options().directory.as_ref()?;
+    /// Returns the error of the first of `jobs` that hangs for `directory`.
+    fn find_hang(&self, jobs: &[Job], directory: &Path) -> Option<WorkerError> {
         jobs.iter()
             .find_map(|job| self.workers.check(*job, directory).err())
+    }
+
+    /// Returns the directory in which the jobs of the mirror begin, by reading where the mirror is.
+    fn mirror_job_dir(&self) -> &Path {
+        self.parts.state_dir.path()
     }
 
     /// Lists the backups in `directory`, oldest first.
@@ -397,14 +405,18 @@ impl Backups {
 
             // Each progress report is also the point at which the backup is throttled or cancelled.
             let mut observe = |progress: Progress| {
-                worker.enter(directory);
                 throttle.pause();
                 observe(progress);
                 if cancel.is_cancelled() {
+                    // The partial backup is removed next.
+                    worker.enter(directory);
                     return ControlFlow::Break(());
                 }
+
                 if progress.step == Step::Checkpoint {
                     worker.enter_state_dir();
+                } else {
+                    worker.enter(directory);
                 }
                 ControlFlow::Continue(())
             };
@@ -443,7 +455,7 @@ impl Backups {
             self.prune(directory, interval, path);
         }
         if self.options().directory.as_deref() == Some(directory) {
-            self.update_mirror(directory, passphrase);
+            self.update_mirror(passphrase);
         }
         self.changed.notify_one();
         Ok(self.command.as_ref().map(|command| command.submit(path)))
@@ -479,7 +491,7 @@ impl Backups {
 
             // This counts as a backup, so that no other one prunes the original meanwhile.
             let backups = self.clone();
-            let update = move |worker: &Worker| backups.update_mirror(worker.directory(), None);
+            let update = move |_: &Worker| backups.update_mirror(None);
             let _ = self.workers.run(Job::Backup, directory, update).await;
 
             if self.state().mirror_error.is_some() {
@@ -490,10 +502,10 @@ impl Backups {
 
     /// Makes the newest backup the mirror, if the pairing is complete. A failure is only recorded,
     /// because the backup itself is intact. The caller must be the [`Job::Backup`] of the default
-    /// `directory`. Blocks.
+    /// directory. Blocks.
     ///
     /// `passphrase` is the one that a client has given for that backup, if any.
-    fn update_mirror(self: &Arc<Self>, directory: &Path, passphrase: Option<Passphrase>) {
+    fn update_mirror(self: &Arc<Self>, passphrase: Option<Passphrase>) {
         if !self.options().is_paired {
             return;
         }
@@ -509,7 +521,8 @@ impl Backups {
         // stays marked as unmirrored.
         let backups = self.clone();
         let copy = move |worker: &Worker| backups.write_mirror(worker, &backup, passphrase);
-        if let Err(error) = self.workers.run_nested(Job::Mirror, directory, copy) {
+        let directory = self.mirror_job_dir();
+        if let Err(error) = self.workers.run_blocking(Job::Mirror, directory, copy) {
             tracing::warn!(%error, "cannot copy the backup to Docker's swarm directory");
         }
     }
@@ -621,7 +634,7 @@ impl Backups {
     /// Records whether backups stay on this host, and whether their passphrase is unreadable. The
     /// next backup would reveal the latter too, but it may be a day away. Blocks.
     fn inspect_settings(&self, worker: &Worker) {
-        let is_remote = is_on_network(worker.directory());
+        let is_remote = is_on_share(worker.directory());
         self.state.lock().stays_on_host = !is_remote && self.command.is_none();
 
         if let Some(path) = &self.options().passphrase_file {
@@ -840,12 +853,11 @@ impl Backups {
     /// mirror. The two are separate because either directory may hang. Returns only if there is
     /// nothing to watch.
     async fn watch_damage(self: &Arc<Self>, job: Job) {
-        let Some(directory) = &self.options().directory else {
-            return;
+        let directory = match self.options().directory.as_deref() {
+            Some(directory) if job == Job::Scrub => directory,
+            Some(_) if self.options().is_paired => self.mirror_job_dir(),
+            _ => return,
         };
-        if job == Job::ScrubMirror && !self.options().is_paired {
-            return;
-        }
 
         let scrubber = Arc::new(Mutex::new(Scrubber::default()));
         loop {
@@ -1136,8 +1148,10 @@ impl Backups {
             return Ok(Vec::new());
         }
 
+        let mirror_device = self.mirror_device();
         let db = self.live()?.store.db();
-        let bytes = backup::missing_space(db, &self.parts.state_dir, directory, allowance)?;
+        let state_dir = &self.parts.state_dir;
+        let bytes = backup::missing_space(db, state_dir, directory, mirror_device, allowance)?;
 
         // No intact backup is given up for a corrupt database. The disk may have been too full for
         // a checkpoint, so check the files that the checkpoint will have.
@@ -1153,6 +1167,15 @@ impl Backups {
             tracing::warn!(path = %path.display(), "removed old backup for lack of space");
         }
         Ok(pruned)
+    }
+
+    /// Returns the device of the mirror. A directory that is missing or hangs has none, because it
+    /// will get no copy of the next backup. Blocks.
+    fn mirror_device(&self) -> Option<u64> {
+        let swarm_dir = mirror::swarm_dir(&self.parts.state_dir).ok()??;
+        let stat = |worker: &Worker| worker.directory().metadata();
+        let metadata = self.workers.run_blocking(Job::Access, &swarm_dir, stat);
+        Some(metadata.ok()?.ok()?.dev())
     }
 
     /// Takes a checkpoint in `staging`, which the caller must remove, and backs it up. Blocks.
@@ -1287,7 +1310,7 @@ pub fn read_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
     if size > PASSPHRASE_FILE_BYTES_MAX {
         return Err(invalid(format!("file is too large ({size} bytes)")));
     }
-    let bytes = std::fs::read(path).map(Zeroizing::new);
+    let bytes = external::file::read(path).map(Zeroizing::new);
     let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
     Passphrase::new(&bytes).map_err(|error| invalid(error.to_string()))
 }
@@ -1300,16 +1323,6 @@ fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupF
     } else {
         Ok(())
     }
-}
-
-/// Returns whether `path` is, or would be created, on a network file system. Blocks.
-fn is_on_network(path: &Path) -> bool {
-    /// The magic numbers of NFS, CIFS, SMB2, Ceph and FUSE; see statfs(2).
-    const TYPES: [u32; 5] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x6573_5546];
-    let stats = path
-        .ancestors()
-        .find_map(|dir| rustix::fs::statfs(dir).ok());
-    stats.is_some_and(|stats| TYPES.contains(&(stats.f_type as u32)))
 }
 
 /// Resolves symbolic links in the existing prefix of `path`.

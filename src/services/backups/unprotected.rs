@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::workers::{Job, Worker, Workers};
 use crate::runtime::blocking;
 use crate::storage::backup::{self, BackupStatus};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::external::workers::{Job, Worker, Workers};
 
 /// The most directories that are remembered. The least recently used are dropped.
 const DIRECTORIES_MAX: usize = 32;
@@ -48,7 +48,7 @@ impl Finder {
         Finder {
             state_dir: state_dir.view(),
             configured,
-            workers: Workers::default(),
+            workers: Workers::new(),
         }
     }
 

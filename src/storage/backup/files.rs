@@ -1,8 +1,7 @@
 //! Streaming copies of files into a backup, with hashing and encryption.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
@@ -12,9 +11,10 @@ use super::cipher::{CHUNK_BYTES, ChunkPosition, Cipher};
 use super::error::BackupError;
 use super::manifest::FileEntry;
 use super::progress::ProgressMeter;
-use crate::storage::dir::files::sync_and_evict;
+use crate::storage::dir::files::create_new;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
+use crate::storage::external::file::ExternalFile;
 
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
 /// after a full disk, plus headroom for writes during a backup or a plan.
@@ -72,7 +72,9 @@ impl Writer<'_> {
         meter: &mut ProgressMeter<'_>,
     ) -> Result<(u64, String), BackupError> {
         let target = &self.root.join(path);
-        let mut file = create(target, FILE_MODE)?;
+        let mut file =
+            ExternalFile::create(target, FILE_MODE).map_err(BackupError::io("create", target))?;
+        fail::fail_point!("backup::file_open");
 
         let mut hash = Context::new(&SHA256);
         let mut bytes: u64 = 0;
@@ -111,7 +113,8 @@ impl Writer<'_> {
             file.sync_data().map_err(BackupError::io("sync", target))?;
         }
 
-        sync_and_evict(&file).map_err(BackupError::io("sync", target))?;
+        file.sync_and_evict()
+            .map_err(BackupError::io("sync", target))?;
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
     }
 }
@@ -140,13 +143,7 @@ pub(super) fn require_allowed(
 
 /// Creates a file that must not exist yet.
 pub(crate) fn create(path: &Path, mode: u32) -> Result<File, BackupError> {
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(mode).open(path);
-    let file = file.map_err(BackupError::io("create", path))?;
-    // The creation mode is subject to the umask.
-    file.set_permissions(fs::Permissions::from_mode(mode))
-        .map_err(BackupError::io("set the mode of", path))?;
-    Ok(file)
+    create_new(path, mode).map_err(BackupError::io("create", path))
 }
 
 /// Reads up to `bytes` bytes. Also returns whether they are the last ones.

@@ -5,7 +5,6 @@
 //! plaintext; the [`Manifest`] is encrypted, and its authentication tag also covers those parts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,6 +17,7 @@ use super::cipher::{ChunkPosition, Cipher, CipherParams, Passphrase};
 use super::error::BackupError;
 use super::name::BackupName;
 use crate::storage::dir::state_dir::BACKUP_FILE;
+use crate::storage::external::file::ExternalFile;
 use crate::storage::membership::GroupMember;
 
 /// The backup format version. Increment it for changes that older versions cannot read.
@@ -229,8 +229,8 @@ impl ManifestFile {
         }
 
         let path = backup.join(BACKUP_FILE);
-        let text = match File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)))
-        {
+        let file = ExternalFile::open(&path);
+        let text = match file.and_then(|file| io::read_to_string(file.take(BYTES_MAX))) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(incomplete("it has no file BACKUP"));
             }

@@ -12,21 +12,22 @@
 //! not hard links: `tar` fails if a link count changes while it reads, and an archive that is copied
 //! over the directory must not write to the live database. All functions block.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::cipher::{CHUNK_BYTES, Passphrase};
 use super::error::BackupError;
-use super::files::{RESERVE_BYTES, create, read_chunk, require_allowed};
+use super::files::{RESERVE_BYTES, read_chunk, require_allowed};
 use super::progress::{Observer, ProgressMeter, Step};
 use super::read::{Backup, ListedBackup, list};
 use super::retention::remove_finished;
-use crate::runtime::STALL_TIMEOUT;
 use crate::storage::dir::files;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
+use crate::storage::external::file::{self, ExternalFile};
+use crate::storage::external::workers::{Job, Worker, Workers};
 
 /// The name of the mirror's parent in the swarm directory. The package's `postrm` has it too.
 const DIRECTORY: &str = "swarmd-backup";
@@ -109,33 +110,26 @@ pub(crate) fn update(
 ///
 /// A failure is only logged, because it must not keep a node from leaving or being demoted.
 pub(crate) fn remove(dir: &StateDir) {
-    // Docker's disk may hang, so use a thread that can be left behind.
-    let (done, result) = std::sync::mpsc::sync_channel(1);
-    let dir = dir.view();
-    let thread = std::thread::Builder::new().name("mirror".into());
-    let spawned = thread.spawn(move || drop(done.send(try_remove(&dir))));
-
-    let error = match spawned.map(|_| result.recv_timeout(STALL_TIMEOUT)) {
-        Ok(Ok(Ok(()))) => return,
-        Ok(Ok(Err(error))) => error.to_string(),
-        Ok(Err(_)) => "the directory does not respond".to_owned(),
-        Err(error) => format!("cannot start a thread: {error}"),
-    };
-    tracing::warn!(
-        error,
-        "cannot remove the backup in Docker's swarm directory"
-    );
+    if let Err(error) = remove_on_worker(dir) {
+        tracing::warn!(%error, "cannot remove the backup in Docker's swarm directory");
+    }
 }
 
-/// Removes the mirror, and then the record of its place. Has no time limit.
-pub(super) fn try_remove(dir: &StateDir) -> Result<(), BackupError> {
+fn remove_on_worker(dir: &StateDir) -> anyhow::Result<()> {
     let Some(swarm_dir) = swarm_dir(dir)? else {
         return Ok(());
     };
+    let dir = dir.view();
+    let remove = move |worker: &Worker| remove_from(&dir, worker.directory());
+    Ok(Workers::new().run_blocking(Job::RemoveMirror, &swarm_dir, remove)??)
+}
+
+/// Removes the mirror from `swarm_dir`, and then the record of its place.
+pub(super) fn remove_from(dir: &StateDir, swarm_dir: &Path) -> Result<(), BackupError> {
     let directory = swarm_dir.join(DIRECTORY);
     if directory.is_dir() {
         files::remove_directory(&directory).map_err(BackupError::io("remove", &directory))?;
-        state_dir::sync_dir(&swarm_dir)?;
+        state_dir::sync_dir(swarm_dir)?;
     }
     Ok(Marker::BackupMirror.clear(dir)?)
 }
@@ -155,7 +149,7 @@ fn copy_and_verify(
     // The manifest does not list itself.
     let read_manifest = |backup: &Path| {
         let path = backup.join(BACKUP_FILE);
-        fs::read(&path).map_err(BackupError::io("read", &path))
+        file::read(&path).map_err(BackupError::io("read", &path))
     };
     if read_manifest(to)? != read_manifest(from)? {
         let reason = "contents differ from what was written";
@@ -190,8 +184,9 @@ fn copy_directory(
 }
 
 fn copy_file(from: &Path, to: &Path, meter: &mut ProgressMeter<'_>) -> Result<(), BackupError> {
-    let mut source = BufReader::new(File::open(from).map_err(BackupError::io("read", from))?);
-    let mut target = create(to, FILE_MODE)?;
+    let source = ExternalFile::open(from).map_err(BackupError::io("read", from))?;
+    let mut source = BufReader::new(source);
+    let mut target = ExternalFile::create(to, FILE_MODE).map_err(BackupError::io("create", to))?;
     loop {
         let (chunk, is_last) =
             read_chunk(&mut source, CHUNK_BYTES).map_err(BackupError::io("read", from))?;
@@ -200,7 +195,7 @@ fn copy_file(from: &Path, to: &Path, meter: &mut ProgressMeter<'_>) -> Result<()
             .map_err(BackupError::io("write", to))?;
         meter.advance(chunk.len())?;
         if is_last {
-            return files::sync_and_evict(&target).map_err(BackupError::io("sync", to));
+            return target.sync_and_evict().map_err(BackupError::io("sync", to));
         }
 
         // As in the backup itself, a larger sync would delay those of the raft log.

@@ -1,7 +1,7 @@
 //! Listing, opening and verifying backups.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,7 @@ use super::name::BackupName;
 use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
 use crate::storage::dir::files::if_exists;
+use crate::storage::external::file::ExternalFile;
 
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
@@ -84,7 +85,7 @@ impl Backup {
         let cipher = self.cipher.as_ref();
         let corrupt = |reason: String| BackupError::corrupt(&self.path, &entry.path, reason);
         let path = self.path.join(&entry.path);
-        let file = if_exists(File::open(&path)).map_err(BackupError::io("read", &path))?;
+        let file = if_exists(ExternalFile::open(&path)).map_err(BackupError::io("read", &path))?;
         let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
 
         let stored_chunk_bytes = match cipher {

@@ -13,6 +13,7 @@ use super::error::BackupError;
 use super::progress::Observer;
 use super::read::{Backup, ListedBackup, list};
 use crate::storage::dir::{files, state_dir};
+use crate::storage::external;
 
 /// A marker file in each backup that the schedule has made. It is not a field of the header,
 /// because earlier versions could not decrypt a backup whose header has a field unknown to them.
@@ -82,7 +83,7 @@ pub fn prune(
     damaged: &[PathBuf],
 ) -> Result<Vec<PathBuf>, BackupError> {
     let mark = newest.join(SCHEDULED_FILE);
-    files::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
+    external::file::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
         .map_err(BackupError::io("create", &mark))?;
 
     let mut backups = list_scheduled(directory, node_id)?;

@@ -225,7 +225,8 @@ fn backup_on_the_disk_of_the_database_also_needs_room_for_its_checkpoint() {
     let wal = fs::File::create(store.path().join("sparse.log")).unwrap();
     wal.set_len(free).unwrap();
 
-    let missing = missing_space(store.db(), &dir, temp.path(), Allowance::Privileged).unwrap();
+    let missing =
+        missing_space(store.db(), &dir, temp.path(), None, Allowance::Privileged).unwrap();
     let expected = (2 * free).saturating_sub(dir.free_bytes().unwrap());
     assert!(missing >= expected / 2, "{missing} of {expected} bytes");
 }
@@ -947,6 +948,6 @@ async fn mirror_is_written_and_removed_durably() {
     // A demoted manager must not keep the cluster's keys.
     let dir = StateDir::open(temp.path().join("state")).unwrap();
     mirror::set_swarm_dir(&dir, &swarm).unwrap();
-    assert_syncs(&["swarm", "safety"], || mirror::try_remove(&dir)).unwrap();
+    assert_syncs(&["swarm", "safety"], || mirror::remove_from(&dir, &swarm)).unwrap();
     assert_eq!(fs::read_dir(&swarm).unwrap().count(), 0);
 }

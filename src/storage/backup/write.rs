@@ -9,7 +9,6 @@ use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{Content, RESERVE_BYTES, Writer, require_allowed, require_reserve};
 use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
-use super::mirror;
 use super::name::BackupName;
 use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
@@ -22,6 +21,7 @@ use crate::storage::db::{
 use crate::storage::dir::files;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE, StateDir};
+use crate::storage::external;
 use crate::storage::membership::GroupMember;
 use crate::storage::store::summary;
 use crate::storage::tables::{Table, rows};
@@ -223,9 +223,9 @@ fn write_contents(
     fail::fail_point!("backup::before_manifest");
     let text = manifest::encode(&header, Some(&origin), &manifest, cipher.as_ref())?;
     let file = partial.join(BACKUP_FILE);
-    files::replace(&file, &text, FILE_MODE).map_err(BackupError::io("write", &file))?;
+    external::file::replace(&file, &text, FILE_MODE).map_err(BackupError::io("write", &file))?;
     fail::fail_point!("backup::after_manifest");
-    if fs::read(&file).map_err(BackupError::io("read", &file))? != text {
+    if external::file::read(&file).map_err(BackupError::io("read", &file))? != text {
         let reason = "contents differ from what was written";
         return Err(BackupError::corrupt(partial, BACKUP_FILE, reason));
     }
@@ -353,10 +353,12 @@ fn require_space(plan: &Plan<'_>, partial: &Path, mut needed: u64) -> Result<(),
 
 /// Estimates how many bytes must be freed in `directory` for a backup of the live database `db`.
 /// Fails if that would not help, because the state directory is on another disk that is too full.
+/// `mirror_device` is the device of Docker's swarm directory, if that gets a copy of the backup.
 pub(crate) fn missing_space(
     db: Arc<Db>,
     dir: &StateDir,
     directory: &Path,
+    mirror_device: Option<u64>,
     allowance: Allowance,
 ) -> Result<u64, BackupError> {
     let tables = db.table_files()?;
@@ -376,9 +378,7 @@ pub(crate) fn missing_space(
     }
 
     // The copy in Docker's directory is written once the checkpoint is gone.
-    if let Some(swarm_dir) = mirror::swarm_dir(dir)?
-        && device_of(&swarm_dir).is_ok_and(|other| other == device)
-    {
+    if mirror_device == Some(device) {
         needed = needed.max(2 * backup_bytes + RESERVE_BYTES);
     }
 

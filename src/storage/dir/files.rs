@@ -48,6 +48,15 @@ pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result
     file.sync_all()
 }
 
+/// Creates a file that must not exist yet.
+pub(in crate::storage) fn create_new(path: &Path, mode: u32) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create_new(true).mode(mode).open(path)?;
+    // The creation mode is subject to the umask.
+    file.set_permissions(fs::Permissions::from_mode(mode))?;
+    Ok(file)
+}
+
 /// Syncs a file and evicts it from the page cache, so that the next read comes from the disk.
 pub(in crate::storage) fn sync_and_evict(file: &File) -> io::Result<()> {
     file.sync_all()?;

@@ -6,9 +6,11 @@
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 
+use rustix::process::Signal;
+
 use crate::api::monitoring::EXIT_WARNING;
 use crate::harness::mounts::Fault::{Absent, Full, Hung, ReadOnly};
-use crate::harness::mounts::{Fault, FaultyMount, SmallDisk};
+use crate::harness::mounts::{Fault, FaultyMount, FuseShare, SmallDisk};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{
     TIMEOUT, assert_contains, failure_stderr, free_port, output_text, stdout, wait_for,
@@ -143,6 +145,84 @@ fn share_that_hangs_during_a_backup_does_not_keep_the_database_open() {
 
     assert_manager_works(&mut node);
     assert!(!staging.exists());
+}
+
+/// Starts a manager with backups on a FUSE share, and stops the share's process while the first
+/// backup has a file open.
+fn start_with_open_file_on_frozen_share() -> Option<(Swarmd, FuseShare)> {
+    let mut node = Swarmd::prepare(&["--backup-command=true", "--notify-command=true"]);
+    let source = node.dir.path().join("source");
+    let path = node.dir.path().join("share");
+    let share = FuseShare::mount(&source, &path)?;
+    node.flags.push(format!("--backup-dir={}", path.display()));
+    node.hold_at("backup::file_open");
+    node.start_and_wait_ready();
+    wait_for("the backup has created a file", TIMEOUT, || {
+        let backups = fs::read_dir(&source).unwrap().flatten();
+        let files = backups.flat_map(|backup| fs::read_dir(backup.path().join("certificates")));
+        let file = files.flatten().next();
+        file.map(drop).ok_or("no file".to_owned())
+    });
+
+    share.freeze();
+    node.release();
+    Some((node, share))
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn open_file_on_a_frozen_share_blocks_neither_children_nor_a_stop() {
+    let Some((mut node, share)) = start_with_open_file_on_frozen_share() else {
+        return;
+    };
+
+    // Each of these starts a child, which would have to close its copy of the file.
+    let local = node.dir.path().join("local").display().to_string();
+    node.ctl(&["backup", "create", "--dir", &local]);
+    node.ctl(&["doctor", "--notify-test"]);
+    let node_id = node.ctl(&["node", "ls", "--quiet"]);
+    let plan = node.ctl_output(&["plan", "node", "lose", node_id.trim()]);
+    assert_contains(&output_text(&plan), "Nothing was changed");
+
+    assert_manager_works(&mut node);
+
+    // The repair needs no restart, and the share then gets an intact backup.
+    share.thaw();
+    wait_for_success(&node, &["backup", "create"]);
+    wait_for_success(&node, &["doctor"]);
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn open_file_on_a_frozen_share_keeps_no_lock_or_port_after_a_crash() {
+    let Some((mut node, _share)) = start_with_open_file_on_frozen_share() else {
+        return;
+    };
+
+    node.signal(Signal::KILL);
+    node.wait_exit();
+    node.start_and_wait_ready();
+    node.ctl(&["network", "create", "after-crash"]);
+}
+
+#[test]
+fn share_that_receives_calls_and_never_answers_does_not_block_a_stop() {
+    // The FUSE process waits for a file system that hangs, as `sshfs` does for its server. No
+    // signal interrupts a call that such a process has received.
+    let mut node = Swarmd::prepare(&[]);
+    let source = node.dir.path().join("source");
+    let path = node.dir.path().join("share");
+    let Some(_share) = FuseShare::mount(&source, &path) else {
+        return;
+    };
+    fs::create_dir(source.join("backups")).unwrap();
+    let _server = FaultyMount::cover(&source.join("backups"), Hung).unwrap();
+
+    node.flags
+        .push(format!("--backup-dir={}/backups", path.display()));
+    node.start_and_wait_ready();
+    wait_for_finding(&node, "/backups does not respond");
+    assert_manager_works(&mut node);
 }
 
 #[test]

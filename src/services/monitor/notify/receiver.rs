@@ -14,7 +14,7 @@ use reqwest::{Client, Url, redirect};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::runtime::blocking;
-use crate::spawn::{self, ProcessGroup, StartLock};
+use crate::spawn::{self, ProcessGroup};
 
 pub(super) trait Receiver: Send + Sync {
     /// Returns the flag that sets this receiver, which is its name in errors.
@@ -43,7 +43,6 @@ impl Receivers {
             ensure!(!script.trim().is_empty(), "--notify-command is empty");
             receivers.push(Box::new(Script {
                 text: script.to_owned(),
-                starting: StartLock::default(),
             }));
         }
         Ok(Receivers(receivers))
@@ -115,7 +114,6 @@ impl Receiver for Webhook {
 /// A shell command.
 struct Script {
     text: String,
-    starting: StartLock,
 }
 
 impl Script {
@@ -123,7 +121,7 @@ impl Script {
         let mut command = spawn::shell(&self.text);
         command.stdin(Stdio::piped());
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut shell = ProcessGroup::spawn(command, &self.starting).await?;
+        let mut shell = ProcessGroup::spawn(command).await?;
 
         if let Some(mut input) = shell.0.stdin.take() {
             // A command need not read its input, so only its exit status counts.

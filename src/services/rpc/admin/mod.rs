@@ -26,7 +26,7 @@ use crate::api::admin::{
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
 use crate::runtime::blocking;
-use crate::services::backups::{BackupFailure, Backups, WorkerError};
+use crate::services::backups::{BackupFailure, Backups};
 use crate::services::keys::dek_rotation::DekRotator;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::model::restore;
@@ -37,6 +37,7 @@ use crate::storage::backup::{
 };
 use crate::storage::dek_rotation::RotationProgress;
 use crate::storage::dir::files::disk_usage;
+use crate::storage::external::workers::WorkerError;
 use crate::storage::{Store, Table};
 use consistency::ConsistencyCheck;
 use diagnostics::Diagnostics;

@@ -1,7 +1,6 @@
-//! The threads on which backups use paths outside the state directory.
+//! The threads on which paths outside the state directory are used.
 //!
-//! A backup directory is often on a share, and a call to a share whose server is gone may never
-//! return. Nothing can cancel such a call, so it is made by a *worker*: a thread that the manager
+//! Nothing can cancel a call that hangs, so it is made by a *worker*: a thread that the manager
 //! can do without. A worker that has reported no [`Progress`] for a while counts as hung. Its
 //! caller then gets an error, doctor names the path, and a stop leaves the worker behind. If the
 //! share returns first, the worker finishes its job.
@@ -21,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::file::wait_for_share;
 use crate::runtime::{Progress, STALL_TIMEOUT};
 use crate::storage::backup::throttle::spawn_low_priority;
 
@@ -36,10 +36,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most workers at a time. It leaves room even if every remembered directory hangs.
 const WORKERS_MAX: usize = 128;
 
-/// A kind of work in a backup directory.
+/// A kind of work in a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
-pub(super) enum Job {
+pub(crate) enum Job {
     /// Writing a backup, with all that follows it.
     Backup,
     /// Reading the list of backups, or the free space.
@@ -48,6 +48,19 @@ pub(super) enum Job {
     FindUnprotected,
     Mirror,
     ScrubMirror,
+    RemoveMirror,
+    /// A few calls for the pairing, such as reading a file in Docker's data root.
+    Access,
+}
+
+impl Job {
+    fn hang_timeout(self) -> Duration {
+        match self {
+            // A request or a change of role waits for these.
+            Job::RemoveMirror | Job::Access => STALL_TIMEOUT,
+            _ => HANG_TIMEOUT,
+        }
+    }
 }
 
 /// The reason why a job has no result.
@@ -60,14 +73,14 @@ pub enum WorkerError {
          anew"
     )]
     Hung(PathBuf),
-    #[error("cannot start a thread for the backup: {0}")]
+    #[error("cannot start a thread: {0}")]
     Thread(io::Error),
-    #[error("the thread of the backup has failed; `journalctl -u swarmd` has the cause")]
+    #[error("a worker thread has failed; `journalctl -u swarmd` has the cause")]
     Panicked,
 }
 
 /// A job that is under way.
-pub(super) struct Worker {
+pub(crate) struct Worker {
     job: Job,
     directory: PathBuf,
     progress: Progress,
@@ -83,19 +96,25 @@ struct Activity {
 }
 
 impl Worker {
-    /// Returns the backup directory of the job.
-    pub(super) fn directory(&self) -> &Path {
+    /// Returns the directory of the job.
+    pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Notes that the next calls use `path`. A worker begins in its backup directory.
-    pub(super) fn enter(&self, path: &Path) {
+    /// Notes that the next calls use `path`. A worker begins in its directory.
+    ///
+    /// If the worker comes from another path, this waits for a share that hangs. Unlike a call to
+    /// that share, the wait does not keep the process from ending.
+    pub(crate) fn enter(&self, path: &Path) {
         Progress::report();
-        self.activity.lock().path = Some(path.to_owned());
+        let previous = self.activity.lock().path.replace(path.to_owned());
+        if previous.as_deref() != Some(path) {
+            wait_for_share(path);
+        }
     }
 
     /// Notes that the next calls use only the state directory.
-    pub(super) fn enter_state_dir(&self) {
+    pub(crate) fn enter_state_dir(&self) {
         Progress::report();
         self.activity.lock().path = None;
     }
@@ -120,17 +139,40 @@ impl Worker {
     }
 }
 
-/// The workers of one manager.
-#[derive(Default)]
-pub(super) struct Workers {
+/// The workers of one component.
+pub(crate) struct Workers {
     /// Each worker is owned by its thread.
     running: Mutex<Vec<Weak<Worker>>>,
 }
 
 impl Workers {
+    pub(crate) const fn new() -> Workers {
+        Workers {
+            running: Mutex::new(Vec::new()),
+        }
+    }
+
+    /// Calls `work` with `path` as a [`Job::Access`]. The error is `TimedOut` if `work` has not
+    /// finished, and may yet do so.
+    pub(crate) async fn access<T: Send + 'static>(
+        &self,
+        path: &Path,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let work = move |worker: &Worker| work(worker.directory());
+        match self.run(Job::Access, path, work).await {
+            Ok(result) => result,
+            Err(WorkerError::Busy) => Err(io::ErrorKind::TimedOut.into()),
+            Err(error @ WorkerError::Hung(_)) => {
+                Err(io::Error::new(io::ErrorKind::TimedOut, error))
+            }
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
     /// Runs `work` on a low-priority thread, after any such job in the same directory. Once
     /// started, the work goes on even if this call fails or is cancelled.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         job: Job,
         directory: &Path,
@@ -153,9 +195,9 @@ impl Workers {
         }
     }
 
-    /// Like [`Workers::run`], for a worker that must go on if a part of its job hangs. Does not
-    /// wait for its turn. Blocks.
-    pub(super) fn run_nested<T: Send + 'static>(
+    /// Like [`Workers::run`], for a thread, such as a worker that must go on if a part of its job
+    /// hangs. Does not wait for its turn. Blocks.
+    pub(crate) fn run_blocking<T: Send + 'static>(
         &self,
         job: Job,
         directory: &Path,
@@ -174,21 +216,21 @@ impl Workers {
         }
     }
 
-    pub(super) fn is_running(&self, job: Job, directory: &Path) -> bool {
+    pub(crate) fn is_running(&self, job: Job, directory: &Path) -> bool {
         find(&self.running.lock(), job, directory).is_some()
     }
 
     /// Fails if this job hangs.
-    pub(super) fn check(&self, job: Job, directory: &Path) -> Result<(), WorkerError> {
+    pub(crate) fn check(&self, job: Job, directory: &Path) -> Result<(), WorkerError> {
         match find(&self.running.lock(), job, directory) {
-            Some(worker) => worker.check(HANG_TIMEOUT),
+            Some(worker) => worker.check(job.hang_timeout()),
             None => Ok(()),
         }
     }
 
     /// Gives the workers time to remove their partial files, except for those that hang. The caller
     /// must have told them to stop.
-    pub(super) async fn drain(&self) {
+    pub(crate) async fn drain(&self) {
         let is_any_active = || {
             let running = self.running.lock();
             let mut workers = running.iter().filter_map(Weak::upgrade);
@@ -206,7 +248,7 @@ impl Workers {
         let mut running = self.running.lock();
         running.retain(|worker| worker.strong_count() > 0);
         if let Some(other) = find(&running, job, directory) {
-            other.check(HANG_TIMEOUT)?;
+            other.check(job.hang_timeout())?;
             return Err(WorkerError::Busy);
         }
         if running.len() >= WORKERS_MAX {
@@ -238,7 +280,10 @@ fn spawn<T: Send + 'static>(
     work: impl FnOnce(&Worker) -> T + Send + 'static,
 ) -> Result<oneshot::Receiver<T>, WorkerError> {
     let name: &str = worker.job.into();
-    let tracked = move || worker.progress.clone().track_sync(|| work(&worker));
+    let tracked = move || {
+        wait_for_share(&worker.directory);
+        worker.progress.clone().track_sync(|| work(&worker))
+    };
     spawn_low_priority(name, tracked).map_err(WorkerError::Thread)
 }
 
@@ -248,7 +293,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_job_gets_no_second_thread_and_delays_nothing_else() {
-        let workers = Workers::default();
+        let workers = Workers::new();
         let share = Path::new("/share");
         let (_release, released) = std::sync::mpsc::channel::<()>();
 
@@ -265,7 +310,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_job_does_not_hang_while_it_makes_progress() {
-        let workers = Workers::default();
+        let workers = Workers::new();
         let share = Path::new("/share");
         let worker = workers.register(Job::Backup, share).unwrap();
 

@@ -1,0 +1,199 @@
+//! The *helper*: a child process that uses a share for the manager.
+//!
+//! A process ends only when all of its threads have, and even SIGKILL does not interrupt these
+//! calls to a share that hangs:
+//!
+//! * Closing a file on FUSE, and syncing or closing a written file on NFS. A process closes its
+//!   files when it exits, and a child closes its copies of them when it starts a program.
+//! * Any call that a FUSE process has received, as when `sshfs` waits for the network.
+//!
+//! The manager therefore never opens a file on a share itself, and a worker first has a helper
+//! check that the share responds. A helper holds none of the manager's locks or sockets, so one that
+//! hangs delays neither a stop nor the next start. It exits once it finds its socket closed.
+//!
+//! Workers still list, create and rename directories themselves. NFS and a stopped FUSE process let
+//! a signal end such a call. One gap remains: a FUSE process may pass the check, and then receive
+//! one of these calls and never answer it.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use super::share::is_on_share;
+use crate::spawn;
+use crate::storage::dir::files;
+
+/// The most helpers that wait for their next use. Starting one forks the manager, which is too slow
+/// to be done for each file.
+const IDLE_HELPERS_MAX: usize = 2;
+
+static IS_ENABLED: AtomicBool = AtomicBool::new(false);
+static IDLE_HELPERS: Mutex<Vec<Process>> = Mutex::new(Vec::new());
+
+/// Makes this process use helpers. Its program must call [`run`] for the subcommand `run-helper`.
+pub fn enable() {
+    IS_ENABLED.store(true, Ordering::Relaxed);
+}
+
+/// A call that a helper makes. The ones without a path apply to the file that it has open.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Call {
+    /// Waits until the file system of the path responds.
+    Probe(OsString),
+    /// [`files::replace`], with its path, content and mode.
+    Replace(OsString, ByteBuf, u32),
+    /// [`files::write_synced`], with the same.
+    WriteSynced(OsString, ByteBuf, u32),
+    Open(OsString),
+    /// [`files::create_new`], with its path and mode.
+    Create(OsString, u32),
+    /// Returns at most this many bytes.
+    Read(usize),
+    Write(ByteBuf),
+    SyncData,
+    SyncAndEvict,
+    Close,
+}
+
+/// The bytes that a call has read, or its error number.
+type Reply = Result<ByteBuf, i32>;
+
+/// The exclusive use of a helper. Dropping it closes the helper's file, and blocks.
+pub(super) struct Helper {
+    /// `None` once the process has failed.
+    process: Option<Process>,
+}
+
+impl Helper {
+    /// Returns a helper if `path` needs one. Blocks.
+    pub(super) fn for_path(path: &Path) -> io::Result<Option<Helper>> {
+        if !IS_ENABLED.load(Ordering::Relaxed) || !is_on_share(path) {
+            return Ok(None);
+        }
+
+        let idle = {
+            let mut helpers = IDLE_HELPERS.lock();
+            helpers.retain_mut(|process| matches!(process.child.try_wait(), Ok(None)));
+            helpers.pop()
+        };
+        let process = idle.map_or_else(Process::start, Ok).map_err(helper_error)?;
+        Ok(Some(Helper {
+            process: Some(process),
+        }))
+    }
+
+    /// Makes a call, and returns the bytes that it has read. Blocks for as long as the share hangs.
+    pub(super) fn call(&mut self, call: &Call) -> io::Result<Vec<u8>> {
+        let mut process = self
+            .process
+            .take()
+            .ok_or_else(|| helper_error("it has ended"))?;
+        send(process.socket.get_ref(), call).map_err(helper_error)?;
+        let reply: Reply = rmp_serde::from_read(&mut process.socket).map_err(helper_error)?;
+        self.process = Some(process);
+
+        reply
+            .map(ByteBuf::into_vec)
+            .map_err(io::Error::from_raw_os_error)
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        let _ = self.call(&Call::Close);
+
+        let mut helpers = IDLE_HELPERS.lock();
+        if helpers.len() < IDLE_HELPERS_MAX {
+            helpers.extend(self.process.take());
+        }
+    }
+}
+
+/// Describes a failure of the helper itself. It has no error number, so that it cannot be taken for
+/// a missing or damaged file.
+fn helper_error(cause: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("the helper process for shares failed: {cause}"))
+}
+
+/// A running `swarmd run-helper`. It is killed on drop.
+struct Process {
+    child: Child,
+    socket: BufReader<UnixStream>,
+}
+
+impl Process {
+    fn start() -> io::Result<Process> {
+        let (socket, other_end) = UnixStream::pair()?;
+        let mut command = spawn::own_program("run-helper");
+        command.stdin(OwnedFd::from(other_end));
+        // A program that reads the manager's output would wait for a helper that shares it.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+
+        Ok(Process {
+            child: command.spawn()?,
+            socket: BufReader::new(socket),
+        })
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    socket.write_all(&rmp_serde::to_vec(message).map_err(io::Error::other)?)
+}
+
+/// Runs a helper, whose standard input is its socket, until the manager closes that socket.
+pub fn run() -> io::Result<()> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut calls = BufReader::new(&socket);
+    let mut file = None;
+    while let Ok(call) = rmp_serde::from_read(&mut calls) {
+        let reply: Reply = execute(call, &mut file)
+            .map(ByteBuf::from)
+            .map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL));
+        send(&socket, &reply)?;
+    }
+    Ok(())
+}
+
+fn execute(call: Call, file: &mut Option<File>) -> io::Result<Vec<u8>> {
+    let open_file = file.as_ref().ok_or(io::ErrorKind::InvalidInput);
+    let mut bytes = Vec::new();
+    match call {
+        Call::Probe(path) => {
+            // Unlike `stat`, this call is never answered from a cache. The path need not exist.
+            let mut ancestors = Path::new(&path).ancestors();
+            let _ = ancestors.find(|path| rustix::fs::statfs(*path).is_ok());
+        }
+        Call::Replace(path, content, mode) => files::replace(path.as_ref(), &content, mode)?,
+        Call::WriteSynced(path, content, mode) => {
+            files::write_synced(path.as_ref(), &content, mode)?;
+        }
+        Call::Open(path) => *file = Some(File::open(path)?),
+        Call::Create(path, mode) => *file = Some(files::create_new(path.as_ref(), mode)?),
+        Call::Read(limit) => {
+            bytes.resize(limit, 0);
+            let count = open_file?.read(&mut bytes)?;
+            bytes.truncate(count);
+        }
+        Call::Write(content) => open_file?.write_all(&content)?,
+        Call::SyncData => open_file?.sync_data()?,
+        Call::SyncAndEvict => files::sync_and_evict(open_file?)?,
+        Call::Close => *file = None,
+    }
+    Ok(bytes)
+}

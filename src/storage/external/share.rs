@@ -1,0 +1,108 @@
+//! Recognition of *shares*: file systems that depend on a server or a FUSE process.
+
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+/// The types of shares in the mount table. That of FUSE may have a suffix, as in `fuse.sshfs`.
+const SHARE_TYPES: [&str; 9] = [
+    "9p", "ceph", "cifs", "fuse", "fuseblk", "nfs", "nfs4", "smb3", "virtiofs",
+];
+/// The most symbolic links that are followed for one path, as in the kernel.
+const LINKS_MAX: usize = 40;
+
+/// Returns whether `path` is, or would be created, below the mount point of a share. Makes no call
+/// to that share. Blocks.
+pub(crate) fn is_on_share(path: &Path) -> bool {
+    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+    let shares = find_shares(&String::from_utf8_lossy(&mounts));
+    !shares.is_empty() && leads_to_any(path, &shares)
+}
+
+/// Returns the mount points of the shares in a mount table.
+fn find_shares(mounts: &str) -> Vec<PathBuf> {
+    let mut shares = Vec::new();
+    for line in mounts.lines() {
+        let mut fields = line.split(' ').skip(1);
+        let (Some(mount_point), Some(kind)) = (fields.next(), fields.next()) else {
+            continue;
+        };
+        if SHARE_TYPES.contains(&kind) || kind.starts_with("fuse.") {
+            let unescaped = mount_point
+                .replace(r"\040", " ")
+                .replace(r"\011", "\t")
+                .replace(r"\012", "\n")
+                .replace(r"\134", "\\");
+            shares.push(PathBuf::from(unescaped));
+        }
+    }
+    shares
+}
+
+/// Resolves `path` one name at a time, and stops at the first of `mount_points` that it reaches.
+/// `canonicalize` would go on, and so ask the share.
+fn leads_to_any(path: &Path, mount_points: &[PathBuf]) -> bool {
+    let mut remaining = std::path::absolute(path).unwrap_or_default();
+    let mut resolved = PathBuf::new();
+    let mut link_count = 0;
+    loop {
+        let mut components = remaining.components();
+        match components.next() {
+            None => return false,
+            Some(Component::ParentDir) => drop(resolved.pop()),
+            Some(component) => resolved.push(component),
+        }
+        remaining = components.as_path().to_owned();
+
+        if mount_points.contains(&resolved) {
+            return true;
+        }
+        if link_count < LINKS_MAX
+            && let Ok(target) = fs::read_link(&resolved)
+        {
+            link_count += 1;
+            resolved.pop();
+            remaining = target.join(remaining);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn shares_are_found_by_their_type() {
+        let mounts = "/dev/vda / ext4 rw 0 0\n\
+                      fusectl /sys/fs/fuse/connections fusectl rw 0 0\n\
+                      nas:/export /mnt/nas nfs4 rw,hard 0 0\n\
+                      user@host: /mnt/my\\040box fuse.sshfs rw 0 0\n";
+        let expected = ["/mnt/nas", "/mnt/my box"].map(PathBuf::from);
+        assert_eq!(find_shares(mounts), expected);
+    }
+
+    #[test]
+    fn links_are_followed_up_to_a_share() {
+        let temp = tempfile::tempdir().unwrap();
+        let root = temp.path().canonicalize().unwrap();
+        let shares = [root.join("share")];
+        fs::create_dir(root.join("local")).unwrap();
+        symlink(root.join("share/a"), root.join("absolute")).unwrap();
+        symlink("../absolute", root.join("local/relative")).unwrap();
+        symlink("loop", root.join("loop")).unwrap();
+
+        for (path, is_on_share) in [
+            ("share", true),
+            ("share/missing/file", true),
+            ("absolute/file", true),
+            ("local/relative/file", true),
+            ("local/file", false),
+            ("shared", false),
+            ("loop/file", false),
+        ] {
+            let found = leads_to_any(&root.join(path), &shares);
+            assert_eq!(found, is_on_share, "{path}");
+        }
+    }
+}
