@@ -30,6 +30,8 @@ declare -A nspawn init
 cleanup() {
     local status=$? host
     set +e
+    # A host cannot be powered off while it waits for a stopped FUSE process.
+    jobs -p | xargs -r kill -CONT 2>/dev/null
     for host in "${!init[@]}"; do
         [ "$status" = 0 ] || on "$host" journalctl -n 15 --no-pager | cut -c -250 >&2
         power_off "$host"
