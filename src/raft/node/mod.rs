@@ -253,7 +253,7 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Records the wait for a batch, which was to last until `deadline` at most.
+    /// Records a wait for a batch. Waking long after `deadline` is a sign of too little CPU time.
     pub(crate) fn observe_sleep(&mut self, sleep: Range<Instant>, deadline: Instant) {
         self.starvation.observe_sleep(sleep, deadline);
     }
@@ -488,7 +488,8 @@ impl<L: LogStore> Node<L> {
         self.raw.raft.send_timeout_now(target);
 
         // That request may be lost too. This member could then win again in one short burst, and
-        // would lead until the backoff ends. As a resignation, it leaves the election to the others.
+        // would lead until the backoff ends. Recording a resignation delays its next campaign, so
+        // that another member wins.
         self.resignation.record(&self.raw.raft, now);
         self.step_down();
     }

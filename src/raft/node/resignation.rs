@@ -3,7 +3,8 @@
 //! Raft never replaces a leader whose heartbeats are answered, even if none of its entries arrives.
 //! Such a leader cannot transfer leadership either, because a successor would first need those
 //! entries. So it steps down. A member that is marked as diverged is unfit too, and steps down as
-//! soon as another voter has its log. So is a leader that has handed over for lack of CPU time.
+//! soon as another voter has its log. A leader that hands over for lack of CPU time also counts as
+//! unfit.
 //!
 //! An unfit member often has the longest log and would win again, so it campaigns later than the
 //! others. It does campaign in the end, because they may be unable to elect a leader without it.
