@@ -318,7 +318,8 @@ impl Backups {
             .find_map(|job| self.workers.check(*job, directory).err())
     }
 
-    /// Returns the directory in which the jobs of the mirror begin, by reading where the mirror is.
+    /// Returns the directory under which the jobs of the mirror are registered. It is the state
+    /// directory, because each job first reads the mirror's location from there.
     fn mirror_job_dir(&self) -> &Path {
         self.parts.state_dir.path()
     }

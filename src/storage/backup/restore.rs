@@ -20,9 +20,9 @@ use crate::storage::log::{Identity, LogOptions, LogPosition, RaftLog};
 /// Space for an empty raft log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
 
-/// Verifies a backup and restores it inside `target`, an absent or empty directory. The caller
-/// must commit the result. `ring` must decrypt the backup's database. A manager starts from the
-/// restored directory only by a forced recovery.
+/// Restores a backup inside `target`, an absent or empty directory, and verifies each file as it is
+/// copied. The caller must commit the result. `ring` must decrypt the backup's database. A manager
+/// starts from the restored directory only by a forced recovery.
 pub fn restore(
     backup: &Backup,
     target: &Path,
@@ -32,7 +32,7 @@ pub fn restore(
     Staging::check(target, RESTORE_STAGING)?;
     check_rocksdb_version(backup)?;
 
-    // The copy verifies each file. If one is damaged, dropping `staging` removes the others.
+    // If a file turns out to be damaged, dropping `staging` removes the files copied so far.
     let staging = Staging::begin(target, RESTORE_STAGING)?;
     fill(staging, backup, ring, observe)
 }

@@ -531,7 +531,8 @@ async fn restore_requires_empty_directory_and_matching_data_key() {
     assert!(!second.exists());
 }
 
-/// A second restore starts while the first is still copying. It must fail without damaging the first.
+/// A second restore starts while the first is still copying. It must fail without damaging the
+/// first.
 #[tokio::test]
 async fn concurrent_restore_is_rejected_harmlessly() {
     let temp = tempfile::tempdir().unwrap();

@@ -70,8 +70,8 @@ impl IoThrottle {
     }
 }
 
-/// Returns the pause after a unit of work that took `worked`, and since whose predecessor the store
-/// has applied `writes` entries.
+/// Returns the pause after a unit of work that took `worked`. `writes` is the number of entries
+/// that the store has applied since the previous pause began.
 fn delay_for(writes: u64, worked: Duration) -> Duration {
     let earned = SLEEP_PER_WRITE * u32::try_from(writes).unwrap_or(u32::MAX);
     earned.min(worked * SLEEP_RATIO_MAX).min(SLEEP_MAX)

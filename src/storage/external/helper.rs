@@ -8,8 +8,8 @@
 //! * Any call that a FUSE process has received, as when `sshfs` waits for the network.
 //!
 //! The manager therefore never opens a file on a share itself, and a worker first has a helper
-//! check that the share responds. A helper holds none of the manager's locks or sockets, so one that
-//! hangs delays neither a stop nor the next start. It exits once it finds its socket closed.
+//! check that the share responds. A helper holds none of the manager's locks or sockets, so one
+//! that hangs delays neither a stop nor the next start. It exits once it finds its socket closed.
 //!
 //! Workers still list, create and rename directories themselves. NFS and a stopped FUSE process let
 //! a signal end such a call. One gap remains: a FUSE process may pass the check, and then receive
@@ -51,7 +51,7 @@ pub(super) enum Call {
     Probe(OsString),
     /// [`files::replace`], with its path, content and mode.
     Replace(OsString, ByteBuf, u32),
-    /// [`files::write_synced`], with the same.
+    /// [`files::write_synced`], with its path, content and mode.
     WriteSynced(OsString, ByteBuf, u32),
     Open(OsString),
     /// [`files::create_new`], with its path and mode.

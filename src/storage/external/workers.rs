@@ -49,7 +49,7 @@ pub(crate) enum Job {
     Mirror,
     ScrubMirror,
     RemoveMirror,
-    /// A few calls for the pairing, such as reading a file in Docker's data root.
+    /// A few short calls, such as reading a file in Docker's data root or in a volume.
     Access,
 }
 

@@ -42,7 +42,8 @@ pub(crate) fn corrupt(reason: impl ToString) -> SnapshotError {
     SnapshotError::Corrupt(reason.to_string())
 }
 
-/// Tells a fault of this manager's disk from an invalid object, which no retry would load.
+/// Converts an error of the loader. A fault of this manager's disk may pass. Any other error means
+/// an invalid object, which no retry would load, so the snapshot counts as corrupt.
 pub(super) fn load_error(error: ReplayError) -> SnapshotError {
     match error {
         ReplayError::Store(error @ StoreError::Disk(..)) => error.into(),

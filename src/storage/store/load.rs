@@ -73,7 +73,8 @@ impl<'a> Loader<'a> {
             self.index_entries.extend(change.index);
         }
 
-        // The other records of the summary are counts, which change until the last object.
+        // Of the summary, write only the name records now. Its other records are counts, which
+        // change until the last object.
         if self.index_entries.len() >= INDEX_ENTRIES_PER_BATCH {
             self.put_index_entries();
             self.summary
@@ -82,7 +83,7 @@ impl<'a> Loader<'a> {
         Ok(self.commit()?)
     }
 
-    /// Makes the last checks and writes.
+    /// Checks the kinds of the resources, and writes the remaining index entries and the counts.
     pub(in crate::storage) fn finish(mut self) -> Result<(), ReplayError> {
         // SwarmKit sends the `Resource` objects before the extensions that register their kinds.
         let is_registered = |kind: &String| self.is_name_taken(Table::Extension, kind);

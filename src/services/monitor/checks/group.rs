@@ -343,8 +343,8 @@ pub(super) fn check_consistency(checks: &mut Checks<'_>) {
         fix.push(ManagerRemedy::AddVoters);
     }
 
-    // The managers' directories may differ. The leader learns that of a diverged manager only some
-    // time after it has marked it, so the manager's own response comes first.
+    // Each manager may have a different state directory. The leader learns a diverged manager's
+    // directory only some time after marking it, so prefer that manager's own response.
     let mut rejoin = checks.rejoin(None);
     if let Some(manager) = facts.manager(&first.node_id) {
         rejoin.state_dir = manager.status.state_dir.clone().into();
