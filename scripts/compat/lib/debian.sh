@@ -62,8 +62,8 @@ use_newer_engine() {
     dockerd --version
 }
 
-# Puts etcd, etcdctl and etcdutl of a newer Debian release first on PATH. Debian 12 and conda-forge
-# have only etcd 3.4.
+# Puts etcd, etcdctl and etcdutl of a newer Debian release first on PATH. Debian 12 has only
+# etcd 3.4, which lacks etcdutl.
 use_newer_etcd() {
     local suite=${SWARM_COMPAT_SUITE:-sid}
     unpack_from_suite "$cache/etcd-$suite" "$suite" etcd-server etcd-client

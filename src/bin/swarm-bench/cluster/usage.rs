@@ -57,7 +57,7 @@ pub fn cpu_of_exited_children() -> anyhow::Result<Duration> {
     cpu_time(&stat, CHILDREN_TIME_FIELD).context("cannot parse /proc/self/stat")
 }
 
-/// Returns the bytes that a process has written to files on a disk, whether or not they were synced.
+/// Returns the bytes that a process has written to files on a disk, synced or not.
 pub fn written_bytes(pid: u32) -> anyhow::Result<u64> {
     let path = format!("/proc/{pid}/io");
     let io = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
@@ -75,7 +75,8 @@ pub fn count_sockets(pid: u32) -> anyhow::Result<u64> {
         .count() as u64)
 }
 
-/// Sums the user time in `user_field` and the system time after it. Field 2, the name, may contain spaces.
+/// Sums the user time in `user_field` and the system time after it. Field 2, the name, may contain
+/// spaces.
 fn cpu_time(stat: &str, user_field: usize) -> Option<Duration> {
     let (_, from_field_3) = stat.rsplit_once(')')?;
     let mut fields = from_field_3.split_whitespace().skip(user_field - 3);

@@ -10,7 +10,8 @@ use super::TIMEOUT;
 use crate::cluster::usage::{self, Usage};
 use crate::timing::retry;
 
-/// The interval at which the peak memory of a command is read. It is lost when the command exits.
+/// The interval at which the peak memory of a command is read. The kernel drops that figure from
+/// `/proc` when the command exits.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// Servers are idle if they use at most [`IDLE_CPU`] in this time.
 const IDLE_PERIOD: Duration = Duration::from_millis(300);

@@ -162,8 +162,8 @@ impl Bench {
         Ok(clusters)
     }
 
-    /// Starts one member of each system, with `count` tasks. A manager runs them on simulated nodes,
-    /// and etcd stores a manager's encoded tasks as its values.
+    /// Starts one member of each system, with `count` tasks. A manager runs them on simulated
+    /// nodes, and etcd stores a manager's encoded tasks as its values.
     async fn start_with_tasks(&self, count: u64) -> Result<Vec<Servers>> {
         let mut clusters = Vec::new();
         let mut tasks = Vec::new();

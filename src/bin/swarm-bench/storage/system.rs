@@ -39,7 +39,7 @@ impl System {
         }
     }
 
-    /// Restores `backup` to a new directory below `parent`, and starts a cluster of one member on it.
+    /// Restores `backup` to a new directory below `parent`, and starts one member on it.
     pub async fn restore(
         &self,
         meter: &mut Meter,
