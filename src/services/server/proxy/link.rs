@@ -47,9 +47,10 @@ struct LeaderConnection {
     channel: Channel,
     /// Cancelled when another member becomes the leader, or the link is dropped.
     deposed: CancellationToken,
-    /// Cancelled when a call cannot be sent or no leader is reachable. The connection is then not
-    /// reused.
+    /// Cancelled when a call cannot be sent or there is no leader. The connection is then not reused.
     stale: CancellationToken,
+    /// [`LeaderLookup::outages_seen`] before the dial. The connection is not reused once that grows.
+    outages_seen: u64,
 }
 
 /// A connection that follows the current leader.
@@ -91,13 +92,12 @@ impl LeaderLink {
             Err(reason) => return SendOutcome::NotDelivered(reason),
         };
 
-        // Race the call against the loss of the leader. An unreachable leader always marks the
-        // connection as stale, but ends only a call that may be repeated.
+        // Race the call against the loss of the leader. An unreachable leader always moves later
+        // calls to a new connection, but ends only a call that may be repeated.
         let mut channel = connection.channel.clone();
         let response = async { channel.ready().await?.call(request).await };
         let given_up = async {
             self.leader.unreachable(peer.raft_id).await;
-            connection.stale.cancel();
             if repeat == Repeat::Unsafe {
                 std::future::pending::<()>().await;
             }
@@ -135,10 +135,12 @@ impl LeaderLink {
     /// Returns the connection to `peer`, dialing if needed. Concurrent callers share one dial.
     async fn connection(&self, peer: &Peer) -> Result<LeaderConnection, String> {
         let mut slot = self.connection.lock().await;
+        let outages_seen = self.leader.outages_seen();
         if let Some(connection) = &*slot
             && connection.peer == *peer
             && !connection.deposed.is_cancelled()
             && !connection.stale.is_cancelled()
+            && connection.outages_seen == outages_seen
         {
             return Ok(connection.clone());
         }
@@ -158,6 +160,7 @@ impl LeaderLink {
             channel,
             deposed: self.shutdown.token().child_token(),
             stale: CancellationToken::new(),
+            outages_seen,
         };
 
         // Cancel the old connection's calls only if the leader changed. Otherwise they may succeed.

@@ -3,6 +3,7 @@
 //! A lookup returns the known leader or waits for one. A background task tracks how long the group
 //! has been leaderless, so that calls fail immediately once the quorum is considered lost.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ struct Shared {
     group: Arc<dyn Group>,
     leadership: watch::Receiver<Leadership>,
     leaderless_since: Mutex<Option<Instant>>,
+    /// How often a call has found the leader unreachable.
+    outages_seen: AtomicU64,
     election_timeout: Duration,
     explain: Box<dyn Fn() -> String + Send + Sync>,
 }
@@ -71,6 +74,7 @@ impl LeaderLookup {
             group,
             leadership: leadership.clone(),
             leaderless_since: Mutex::new(None),
+            outages_seen: AtomicU64::new(0),
             election_timeout,
             explain: Box::new(explain),
         });
@@ -128,6 +132,11 @@ impl LeaderLookup {
         }
     }
 
+    /// Returns a number that grows whenever a call finds the leader unreachable.
+    pub(super) fn outages_seen(&self) -> u64 {
+        self.shared.outages_seen.load(Ordering::Relaxed)
+    }
+
     /// Waits until raft messages do not reach the member `raft_id`.
     pub(super) async fn unreachable(&self, raft_id: u64) {
         loop {
@@ -137,6 +146,7 @@ impl LeaderLookup {
                 .iter()
                 .any(|member| member.raft_id == raft_id && !member.reachable)
             {
+                self.shared.outages_seen.fetch_add(1, Ordering::Relaxed);
                 return;
             }
         }
@@ -188,7 +198,10 @@ impl Shared {
             // it would end with an unknown outcome, whereas one that waits goes to its successor.
             Some(raft_id) => {
                 let leader = members.into_iter().find(|member| member.raft_id == raft_id);
-                let leader = leader.filter(|leader| leader.reachable);
+                if leader.as_ref().is_some_and(|leader| !leader.reachable) {
+                    self.outages_seen.fetch_add(1, Ordering::Relaxed);
+                    return Ok(None);
+                }
                 Ok(leader.map(|MemberView { addr, .. }| Route::Leader(Peer { raft_id, addr })))
             }
 

@@ -645,6 +645,27 @@ async fn reconnects_after_leaderless_period() {
 }
 
 #[tokio::test]
+async fn reconnects_after_an_outage_that_interrupted_no_call() {
+    let (cluster, leader, follower) = leader_and_follower().await;
+    let interrupted = CancellationToken::new();
+    let address = tcp_relay(&leader.address, interrupted.clone()).await;
+    follower.group.put_member(1, &address, true);
+    let worker = cluster.node("worker", Role::Worker);
+    let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
+    dispatcher.heartbeat(heartbeat()).await.unwrap();
+
+    // The only call of the outage arrives when the leader is already known to be unreachable.
+    interrupted.cancel();
+    follower.group.put_member(1, &address, false);
+    let route = follower.proxy.leader.route(HEARTBEAT, Instant::now());
+    route.await.unwrap_err();
+
+    follower.group.put_member(1, &address, true);
+    let response = tokio::time::timeout(Duration::from_secs(5), dispatcher.heartbeat(heartbeat()));
+    response.await.expect("a response").unwrap();
+}
+
+#[tokio::test]
 async fn call_for_old_leader_keeps_current_connection() {
     let (cluster, leader, follower) = leader_and_follower().await;
     leader.behavior.lock().keep_open = true;
