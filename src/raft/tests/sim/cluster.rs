@@ -1318,6 +1318,17 @@ impl Cluster {
             return violation("announced its leadership");
         }
 
+        // A term accepts proposals before it is announced, so this also notices an announcement that
+        // would begin and end within one step.
+        let proposal = Proposal {
+            request_id: 0,
+            data: 0u64.to_be_bytes().into(),
+            term: self.hosts[host].disk.lock().data.hard_state.term,
+        };
+        if self.handle(host).unwrap().propose(proposal).is_ok() {
+            return violation("accepted a write");
+        }
+
         // The receiver would take over the wrong state.
         if sent.iter().any(|message| message.snapshot.is_some()) {
             return violation("sent a snapshot");
