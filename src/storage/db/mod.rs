@@ -546,6 +546,8 @@ impl Db {
         let mut options = CompactOptions::default();
         // Allow automatic compactions to run concurrently.
         options.set_exclusive_manual_compaction(false);
+        // The files of the last level may hold values that a view needed when they were written.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let unbounded = None::<&[u8]>;
         for family in ColumnFamily::ALL {
             if family != ColumnFamily::Uniq {

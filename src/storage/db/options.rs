@@ -65,14 +65,16 @@ pub(super) fn database_options(options: &DbOptions) -> Options {
     // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
     db.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
-
-    // The C API has no setter for this option.
-    if options.waits_for_write_back
-        && let Ok(strict) = db.get_options_from_string("strict_bytes_per_sync=true")
-    {
-        return strict;
+    if options.waits_for_write_back {
+        db = with_option(db, "strict_bytes_per_sync=true");
     }
     db
+}
+
+/// Sets an option for which RocksDB's C API has no setter.
+fn with_option(mut options: Options, setting: &str) -> Options {
+    let changed = options.get_options_from_string(setting);
+    changed.expect("the linked RocksDB has this option")
 }
 
 /// Builds the database-wide options for a read-only open.
@@ -113,7 +115,11 @@ pub(super) fn family_descriptors(
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
 fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> Options {
-    let mut cf = Options::default();
+    // As soon as no view needs them, RocksDB would rewrite the files that have nothing below them,
+    // such as all those of an installed snapshot, in case they hold dead values. Leave that to the
+    // ordinary compactions, unless none comes within a day.
+    let mut cf = with_option(Options::default(), "bottommost_file_compaction_delay=86400");
+
     // Only 8 MiB by default, because even an idle RocksDB preallocates a slightly larger WAL. No
     // family gets less, since one full memtable flushes all families.
     cf.set_write_buffer_size((options.write_buffer_bytes / 8).max(1 << 20));

@@ -45,6 +45,33 @@ fn flush_succeeds_while_automatic_flushes_are_queued() {
     }
 }
 
+/// A store releases a view with every write. If that made RocksDB rewrite the files of the last
+/// level, a join would write the whole state once more.
+#[test]
+fn files_of_the_last_level_are_rewritten_only_on_request() {
+    let temp = tempfile::tempdir().unwrap();
+    let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
+    let db = Arc::new(db);
+    let entries = || {
+        db.db.wait_for_compact(&Default::default()).unwrap();
+        let files = db.db.live_files().unwrap().into_iter();
+        let files = files.filter(|file| file.column_family_name == ColumnFamily::Obj.name());
+        files.map(|file| file.num_entries).sum::<u64>()
+    };
+
+    // The view keeps the old value in the table file.
+    put(&db, ColumnFamily::Obj, b"key", b"old");
+    let view = db.view();
+    put(&db, ColumnFamily::Obj, b"key", b"new");
+    db.flush().unwrap();
+    put(&db, ColumnFamily::Task, b"later", b"");
+    drop(view);
+    assert_eq!(entries(), 2);
+
+    db.flush_and_compact().unwrap();
+    assert_eq!(entries(), 1);
+}
+
 /// Writes `index` to every family in one batch.
 fn put_in_all_families(db: &Db, index: u8) {
     let mut changes = db.changes();
