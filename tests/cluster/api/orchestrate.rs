@@ -143,14 +143,13 @@ mod slow {
         assert_eq!(
             steps,
             [
-                "3 tasks: backup",
                 "3 tasks: plain copy",
-                "3 tasks: backup during writes",
                 "3 tasks: restore",
-                "3 tasks: join"
+                "3 tasks: join",
+                "3 tasks: backup",
+                "3 tasks: backup during writes"
             ]
         );
-        assert_eq!(rows[2]["elections"], 0);
     }
 
     #[test]

@@ -120,12 +120,12 @@ pub async fn run(format: Format, args: StorageArgs) -> Result<()> {
             Workload::Configs => {
                 let clusters = bench.start_with_configs(args.configs_mb).await?;
                 let state = format!("{} MB of configs", args.configs_mb);
-                bench.move_state(&state, &clusters).await?;
+                bench.move_state(&state, clusters).await?;
             }
             Workload::Tasks => {
                 let clusters = bench.start_with_tasks(args.tasks).await?;
                 let state = format!("{} tasks", args.tasks);
-                bench.move_state(&state, &clusters).await?;
+                bench.move_state(&state, clusters).await?;
             }
             Workload::Writes => {
                 bench.write(args.writes, 1).await?;
@@ -188,39 +188,44 @@ impl Bench {
     }
 
     /// Measures the steps that move the whole state. `clusters` has one entry for each system.
-    async fn move_state(&mut self, state: &str, clusters: &[Servers]) -> Result<()> {
+    async fn move_state(&mut self, state: &str, clusters: Vec<Servers>) -> Result<()> {
+        // Every run of a system begins with the same backup, and only one cluster runs at a time.
+        let mut backups = Vec::new();
         for servers in clusters {
             wait_idle(&servers.pids()?).await?;
+            let dir = tempfile::tempdir_in(&self.dir)?;
+            let backup = servers.back_up(&mut Meter::start(&[])?, dir.path()).await?;
+            backups.push((dir, backup));
         }
 
         for _ in 0..self.runs {
-            for (system, servers) in self.systems.iter().zip(clusters) {
+            for (system, (_, backup)) in self.systems.iter().zip(&backups) {
                 let report = &mut self.report;
                 let mut record = |step: &str, cost| {
                     report.add(format!("{state}: {step}"), system.name, cost);
                 };
-
-                let backups = tempfile::tempdir_in(&self.dir)?;
-                let pids = servers.pids()?;
-                let mut meter = Meter::start(&pids)?;
-                let backup = servers.back_up(&mut meter, backups.path()).await?;
-                record("backup", meter.finish(&pids).await?);
-                record("plain copy", copy(&backup, &self.dir).await?);
-
-                let cost = back_up_during_writes(servers, &self.dir).await?;
-                record("backup during writes", cost);
+                record("plain copy", copy(backup, &self.dir).await?);
 
                 let mut meter = Meter::start(&[])?;
-                let mut restored = system.restore(&mut meter, &backup, &self.dir).await?;
-                let client = restored.client().await?;
-                record("restore", meter.finish(&restored.pids()?).await?);
+                let mut servers = system.restore(&mut meter, backup, &self.dir).await?;
+                let client = servers.client().await?;
+                record("restore", meter.finish(&servers.pids()?).await?);
 
-                // Joining the restored cluster leaves the original as it is for the next run. The
-                // final write needs the vote of the new member.
-                let meter = Meter::start(&restored.pids()?)?;
-                restored.join().await?;
+                // The final write needs the vote of the new member.
+                let meter = Meter::start(&servers.pids()?)?;
+                servers.join().await?;
                 client.write(vec![0]).await?;
-                record("join", meter.finish(&restored.pids()?).await?);
+                let pids = servers.pids()?;
+                record("join", meter.finish(&pids).await?);
+
+                // The backups follow the join, because a sole member could not lose its leadership.
+                let dir = tempfile::tempdir_in(&self.dir)?;
+                let mut meter = Meter::start(&pids)?;
+                servers.back_up(&mut meter, dir.path()).await?;
+                record("backup", meter.finish(&pids).await?);
+
+                let cost = back_up_during_writes(&servers, &self.dir).await?;
+                record("backup during writes", cost);
             }
         }
         Ok(())
