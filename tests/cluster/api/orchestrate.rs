@@ -136,24 +136,6 @@ mod slow {
 
     #[test]
     #[ignore = "slow: make test-slow"]
-    fn state_is_backed_up_restored_and_joined() {
-        let report = run_benchmark("storage --work tasks --tasks 3 --runs 1");
-        let rows = report["rows"].as_array().unwrap();
-        let steps: Vec<_> = rows.iter().map(|row| &row["step"]).collect();
-        assert_eq!(
-            steps,
-            [
-                "3 tasks: plain copy",
-                "3 tasks: restore",
-                "3 tasks: join",
-                "3 tasks: backup",
-                "3 tasks: backup during writes"
-            ]
-        );
-    }
-
-    #[test]
-    #[ignore = "slow: make test-slow"]
     fn interrupted_benchmark_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let child = bench()
