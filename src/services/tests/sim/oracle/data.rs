@@ -77,14 +77,12 @@ impl Data {
             }
 
             // A task that is older than the claim was placed before that row existed.
-            // Releasing a volume or replacing a node can justify a move. `leaves_needlessly` does
-            // not follow those acts, so it applies only until the first of them.
             let owner = Owner::of(task, &mount);
             if let Some(claim) = self.claims.get(&owner)
                 && mount.is_writable
                 && claim.writer <= facts.created(task)
                 && (!self.may_start_on(&task.node_id, &owner, facts, hosts)
-                    || (self.consents.is_empty() && leaves_needlessly(task, claim, facts)))
+                    || (!self.has_given_up_home(&owner) && leaves_needlessly(task, claim, facts)))
             {
                 let detail = format!(
                     "{} started on {} without its rows in {}, which it wrote on {}",
@@ -174,8 +172,16 @@ impl Data {
             return true;
         }
 
-        // Follow the home through pins, releases and replaced nodes. These acts can follow each
-        // other before any task has started.
+        self.homes(owner, facts)
+            .is_none_or(|homes| homes.contains(node_id))
+    }
+
+    /// Returns the node of a claim, and those to which an operator has since moved its home by a
+    /// pin or a replaced node. Returns `None` if the volume was released on any of them. These acts
+    /// can follow each other before any task has started.
+    fn homes<'a>(&'a self, owner: &Owner, facts: &'a Facts) -> Option<BTreeSet<&'a str>> {
+        let claim = &self.claims[owner];
+        let revisions = facts.revisions(&owner.service, claim.since);
         let mut homes = BTreeSet::from([claim.node_id.as_str()]);
         homes.extend(
             revisions
@@ -188,7 +194,7 @@ impl Data {
                     if *volume == owner.volume
                         && node_id.as_deref().is_none_or(|id| homes.contains(id))
                     {
-                        return true;
+                        return None;
                     }
                 }
                 Consent::Replace { old, new } => {
@@ -198,7 +204,20 @@ impl Data {
                 }
             }
         }
-        homes.contains(node_id)
+        Some(homes)
+    }
+
+    /// Returns true if an operator has released the volume on the node of a claim, or has replaced
+    /// that node, and so given the task a reason to leave it.
+    fn has_given_up_home(&self, owner: &Owner) -> bool {
+        let claim = &self.claims[owner];
+        let mut consents = self.consents.iter().filter(|(at, _)| *at >= claim.since);
+        consents.any(|(_, consent)| match consent {
+            Consent::Release { volume, node_id } => {
+                *volume == owner.volume && node_id.as_ref().is_none_or(|id| *id == claim.node_id)
+            }
+            Consent::Replace { old, .. } => *old == claim.node_id,
+        })
     }
 
     /// Writes a row. Claims it if the slot has a claim, or the task has been stateful `since` then.
@@ -323,17 +342,14 @@ impl Data {
                     .any(|mount| mount.name == owner.volume)
                     && self.may_start_on(&task.node_id, owner, facts, hosts)
             };
-            let is_released = |(at, consent): &(Index, Consent)| {
-                *at >= then
-                    && matches!(consent, Consent::Release { volume, .. } if *volume == owner.volume)
-            };
+            let is_released = self.homes(owner, facts).is_none();
 
             // A slot with data may go if another slot has its rows now, or they were released.
             if before.contains(&owner.slot)
                 && !slots.contains(&owner.slot)
                 && revisions.iter().all(is_state)
                 && !tasks.iter().any(takes_over)
-                && !self.consents.iter().any(is_released)
+                && !is_released
             {
                 let detail = format!(
                     "slots {before:?} of {name} returned as {slots:?}, without {}",
@@ -365,7 +381,7 @@ fn leaves_needlessly(task: &Task, claim: &Claim, facts: &Facts) -> bool {
     let mut revisions = facts.revisions(service_name(task), claim.writer).iter();
     task.node_id != claim.node_id
         && !facts.was_disturbed(&claim.node_id, claim.writer)
-        && facts.last_pause == 0
+        && facts.paused.get(&claim.node_id) < Some(&claim.writer)
         && failures.count() <= 1
         && revisions.all(fits_anywhere)
 }

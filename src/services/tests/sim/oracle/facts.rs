@@ -179,8 +179,8 @@ pub(crate) struct Facts {
     pub cold_start_at: Option<Instant>,
     /// When each node last changed in a way that can cost it tasks, or recovered from that.
     pub(super) disturbed: BTreeMap<String, Index>,
-    /// When a paused node was last written.
-    pub(super) last_pause: Index,
+    /// When each node was last written while it was paused.
+    pub(super) paused: BTreeMap<String, Index>,
     /// Since when each node has been down without having been ready.
     pub(super) down_since: BTreeMap<String, Instant>,
     /// When each node last stopped being down or removed.
@@ -482,7 +482,7 @@ impl Facts {
         }
 
         if node.spec().availability() == Availability::Pause {
-            self.last_pause = self.now;
+            self.paused.insert(node.id.clone(), self.now);
         }
         if state == State::Down {
             self.down_since

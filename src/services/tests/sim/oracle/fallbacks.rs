@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, process_of};
-use super::facts::{Facts, is_serving, is_wanted};
+use super::facts::{Facts, is_open, is_serving, is_wanted, meets_constraints, satisfies};
 use super::replacements::loses_mount;
 use crate::api::labels::MAX_UNAVAILABLE_LABEL;
 use crate::api::release::is_attempt;
 use crate::api::time;
 use crate::api::types::Task;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::update_status::UpdateState;
 use crate::services::model::facts::reason_of;
+use crate::services::model::workload::Workload;
 use crate::services::testutil::is_held;
 
 /// The time within which a leader records that a spec has been tried.
@@ -21,32 +23,40 @@ const NOTED_AFTER: Duration = Duration::from_secs(3);
 /// have been running in any slot for long enough that the leader must have noted it.
 pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
     // A rollback to a spec that is still held runs the command of that older spec.
-    if is_attempt(task) {
+    let hold = facts.owner_of(task).and_then(|it| Workload::of(it).hold);
+    if is_attempt(task) && hold == Some(version(task)) {
         return;
     }
 
-    // While a spec is held, each slot keeps the one that it had.
-    let is_held = facts.service_of(task).is_some_and(is_held);
-    // So does each member of a clustered service, until the update reaches it.
+    // A service with a disruption budget is clustered, like etcd: each replica is a member with its
+    // own data. A member that has outlasted a failing start-first successor still serves from that
+    // data, so a drain takes nothing back by moving it with its own spec.
     let has_budget = task
         .service_annotations()
         .labels
         .contains_key(MAX_UNAVAILABLE_LABEL);
-
-    // A member that has outlasted a failing start-first successor still serves from its data, so a
-    // drain takes nothing back by moving it with its own spec.
-    let is_moved = |old: &Task| is_serving(old) && version(old) == version(task);
+    let is_moved = |old: &Task| {
+        let node = facts.nodes.get(&old.node_id);
+        is_serving(old)
+            && version(old) == version(task)
+            && node.is_some_and(|it| it.spec().availability() == Availability::Drain)
+    };
     if has_budget && facts.slot_of(task).iter().any(|old| is_moved(old)) {
         return;
     }
+
+    // While a spec is held, a slot keeps the image that it had, whatever the other slots run. So
+    // does a member, until the update reaches it.
+    let is_held = facts.service_of(task).is_some_and(is_held);
+    let mut earlier = facts.slot_of(task).iter().filter(|it| it.id != task.id);
+    let keeps_image = (is_held || has_budget) && earlier.any(|it| image(it) == image(task));
 
     // A newer spec that has run may have changed the data, which the older one could then misread.
     // In other slots, only another image counts: a higher version alone may come from scaling,
     // which runs no new code.
     let is_noted = |other: &Task| {
         let applied_at = other.status().applied_at.unwrap_or_default();
-        !is_held
-            && !has_budget
+        !keeps_image
             && image(other) != image(task)
             && facts.term_length() > NOTED_AFTER
             && time::now().seconds - applied_at.seconds > NOTED_AFTER.as_secs() as i64
@@ -72,8 +82,13 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     let previous = service.previous_spec();
     let previous_version = service.previous_spec_version.unwrap_or_default().index;
 
-    // Judge only a replica that ended by itself, and that the default policy always restarts.
-    let needs_restart = task.slot > 0
+    // Judge only a task that ended by itself, and that the default policy always restarts. A global
+    // task is not restarted on a node that takes no tasks or no longer meets the constraints.
+    let has_place = task.slot > 0
+        || facts.nodes.get(&task.node_id).is_some_and(|node| {
+            is_open(node) && satisfies(node, task.spec()) && meets_constraints(node, service)
+        });
+    let needs_restart = has_place
         && task.job_iteration.is_none()
         && task.spec().restart.is_none()
         && matches!(reason_of(task), Some(("ended", _)));

@@ -7,10 +7,11 @@ use ipnet::IpNet;
 use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, live_containers};
 use super::backlog::{Backlog, PROMPTLY};
-use super::facts::{Facts, has_ended, is_active, is_open, is_serving, is_wanted};
+use super::facts::{COMMIT_TIME_MAX, Facts, has_ended, is_active, is_serving, is_wanted};
 use super::order::are_dependencies_ready;
 use crate::api::network::is_ingress_port;
 use crate::api::release::is_owned;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{
     EndpointSpec, NetworkAttachment, PortConfig, Service, Task, TaskSpec, TaskState,
@@ -152,12 +153,19 @@ pub(super) fn judge_endpoint(old: &Service, new: &Service, trace: &mut Trace) {
 
 /// Checks that a task starts with its ports, and with a valid address in each of its networks.
 pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
-    // A further update can take away the ports of a task that has the last good spec.
+    let addresses = addresses(&task.networks);
+    let mut joined = BTreeSet::from_iter(addresses.keys());
+    let mut needed = needed_networks(task.spec(), task.endpoint().spec(), facts);
+    let mut has_ports = task.endpoint().ports.len() == task.endpoint().spec().ports.len();
+
+    // A further update can take away the ports of a task that has the last good spec, and with them
+    // its need for the ingress network.
     if is_fallback(task) && facts.revisions_of(task).len() > 1 {
-        return;
+        has_ports = true;
+        joined.retain(|id| Some(*id) != ingress_id(facts));
+        needed.retain(|id| Some(*id) != ingress_id(facts));
     }
 
-    let addresses = addresses(&task.networks);
     let is_usable = |(id, address): (&String, &String)| {
         let address: IpNet = address.parse().expect("an address with its prefix");
         let subnet = address.trunc().to_string();
@@ -168,12 +176,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
                 .is_none_or(|it| it.ipam().configs[0].subnet == subnet)
     };
 
-    if !addresses
-        .keys()
-        .eq(needed_networks(task.spec(), task.endpoint().spec(), facts))
-        || !addresses.iter().all(is_usable)
-        || task.endpoint().ports.len() != task.endpoint().spec().ports.len()
-    {
+    if joined != needed || !addresses.iter().all(is_usable) || !has_ports {
         trace.violate(
             Rule::HasItsAddresses,
             format!("{} has {addresses:?}", task_name(task)),
@@ -238,10 +241,20 @@ fn has_lost_port<'a>(
     })
 }
 
-/// Like [`has_lost_port`] for all earlier specs too, since the leader may not have seen the last.
+/// Like [`has_lost_port`] for all services. A spec that has only just been replaced or removed
+/// counts too, because the leader may have decided before that.
 pub(super) fn may_have_lost_port(task: &Task, facts: &Facts) -> bool {
-    let revisions = facts.revisions.values().flatten();
-    has_lost_port(task, facts, revisions.map(|it| &*it.service))
+    let mut services = Vec::new();
+    for revisions in facts.revisions.values() {
+        for (position, revision) in revisions.iter().enumerate() {
+            let replaced_at = revisions.get(position + 1).map(|next| next.time);
+            let ended_at = revision.removed.map(|(_, at)| at).or(replaced_at);
+            if ended_at.is_none_or(|at| at.elapsed() < COMMIT_TIME_MAX) {
+                services.push(&*revision.service);
+            }
+        }
+    }
+    has_lost_port(task, facts, services.into_iter())
 }
 
 /// Lists the containers that serve at another virtual IP than their service's, or that keep another
@@ -264,18 +277,28 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         // With start-first, the old task keeps the port until its successor runs, as on Docker.
         // A fallback successor only moves the replica with its earlier spec. It is not part of the
         // update that gives up the port, so the old task does not stop early for it.
-        let has_successor = facts.slot_of(task).iter().any(|new| {
+        let successor = facts.slot_of(task).iter().find(|new| {
             let link = Succession::of(new).filter(|it| it.order != Order::StartFirst);
             is_wanted(new)
                 && !has_ended(new)
                 && !is_fallback(new)
                 && link.is_some_and(|it| it.predecessor_id == task.id)
         });
+        let Some(successor) = successor else {
+            continue;
+        };
+
+        // On a drained node, the old task stays while its successor has no node, so that the drain
+        // can still move the replica with its old spec.
+        let node = facts.nodes.get(&task.node_id);
+        let is_drained = node.is_some_and(|it| it.spec().availability() == Availability::Drain);
+        if is_drained && !is_active(successor) {
+            continue;
+        }
 
         // Two host-mode ports conflict only on a node where the other service could run.
         let others = facts.services.values().map(|it| &**it).filter(|other| {
             let requirements = Requirements::of_spec(other.spec().task());
-            let node = facts.nodes.get(&task.node_id);
             task.endpoint().ports.iter().all(is_ingress_port)
                 || other.spec().endpoint().ports.iter().all(is_ingress_port)
                 || node.is_some_and(|it| requirements.may_fit_on(it))
@@ -283,12 +306,8 @@ fn survey_containers(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
 
         // The stop still waits for a disruption budget. A held spec neither gives up a port nor
         // takes one, because its service keeps the old endpoint.
-        // Only open nodes are judged: on a drained one, the old task can stay while its successor
-        // has no node, so that the drain can still move the replica with its old spec.
-        if has_successor
-            && !super::budgets::may_defer(task, facts, hosts)
+        if !super::budgets::may_defer(task, facts, hosts)
             && !is_held(service)
-            && facts.nodes.get(&task.node_id).is_some_and(|it| is_open(it))
             && has_lost_port(task, facts, others.filter(|it| !is_held(it)))
         {
             let text = format!("{} keeps the port of another service", task_name(task));
@@ -317,7 +336,7 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
     survey_containers(facts, hosts, backlog);
 
     // The allocator must count exactly the addresses that the stored objects hold.
-    let mut is_nearly_full = false;
+    let mut nearly_full = BTreeSet::new();
     for (id, network) in facts
         .networks
         .iter()
@@ -328,7 +347,11 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
         let held = held_addresses(facts).chain(tasks.flat_map(|task| virtual_ips(task)));
         let held = BTreeSet::from_iter(held.filter(|(network, _)| *network == id)).len() as u64;
         for subnet in allocator.network_status(id).unwrap_or_default().subnets {
-            is_nearly_full |= subnet.available <= facts.nodes.len() as u64;
+            // A task takes an address for itself, and may need one for whichever node it gets.
+            if subnet.available <= facts.nodes.len() as u64 {
+                nearly_full.insert(id);
+            }
+
             let leaked = subnet.in_use.abs_diff(held + RESERVED_ADDRESSES);
             if leaked > 0 {
                 backlog.add(
@@ -348,15 +371,13 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, allocator: &Allocator, backlo
         }
     }
 
-    // In a subnet that is nearly full, anything may have to wait for an address.
-    if !is_nearly_full {
-        survey_nodes(facts, backlog);
-        survey_services(facts, hosts, backlog);
-    }
+    // A node, service or task that needs a nearly full network may have to wait for an address.
+    survey_nodes(facts, &nearly_full, backlog);
+    survey_services(facts, hosts, &nearly_full, backlog);
 }
 
 /// Lists the nodes that are not on exactly the ingress network and the networks of their tasks.
-fn survey_nodes(facts: &Facts, backlog: &mut Backlog) {
+fn survey_nodes(facts: &Facts, nearly_full: &BTreeSet<&String>, backlog: &mut Backlog) {
     let mut add = |text| backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
     for (id, node) in &facts.nodes {
         let tasks = facts
@@ -368,17 +389,28 @@ fn survey_nodes(facts: &Facts, backlog: &mut Backlog) {
             .map(|(id, _)| id);
         let used = used.filter(|id| facts.networks.contains_key(*id));
         let needed = BTreeSet::from_iter(used.chain(ingress_id(facts)));
-        if needed != each_address(&node.attachments).map(|(id, _)| id).collect() {
+        let joined = BTreeSet::from_iter(each_address(&node.attachments).map(|(id, _)| id));
+        if joined != needed && needed.is_disjoint(nearly_full) {
             add(format!("{id} is not on exactly {needed:?}"));
         }
     }
 }
 
 /// Lists the services and tasks that lack an address or a port.
-fn survey_services(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
+fn survey_services(
+    facts: &Facts,
+    hosts: &Hosts,
+    nearly_full: &BTreeSet<&String>,
+    backlog: &mut Backlog,
+) {
     let mut add = |text| backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
     for (name, service) in &facts.services {
         let (spec, endpoint) = (service.spec(), service.endpoint());
+        let needed = needed_networks(spec.task(), spec.endpoint(), facts);
+        if !needed.is_disjoint(nearly_full) {
+            continue;
+        }
+
         let networks = BTreeSet::from_iter(endpoint.virtual_ips.iter().map(|it| &it.network_id));
         let is_given = |asked: &PortConfig| {
             endpoint.ports.iter().any(|given| {
@@ -387,7 +419,7 @@ fn survey_services(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                     && [0, given.published_port].contains(&asked.published_port)
             })
         };
-        let is_allocated = networks == needed_networks(spec.task(), spec.endpoint(), facts)
+        let is_allocated = networks == needed
             && endpoint.ports.len() == spec.endpoint().ports.len()
             && spec.endpoint().ports.iter().all(is_given);
         // A held service keeps the endpoint of its old tasks, and a release command has none.

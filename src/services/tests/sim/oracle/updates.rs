@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{BAD_IMAGES, task_name};
+use super::super::host::{BAD_IMAGES, host_ports, task_name};
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
@@ -176,7 +176,7 @@ impl Update {
             .flat_map(|slot| self.new_tasks(slot, facts));
         deadline.is_none_or(|deadline| self.started_at.elapsed() < deadline)
             && facts.disturbed.values().all(|at| *at < self.from)
-            && facts.last_pause < self.from
+            && facts.paused.values().all(|at| *at < self.from)
             && new_tasks.all(|task| matches!(reason_of(task), None | Some(("ended", _))))
     }
 
@@ -215,19 +215,8 @@ impl Update {
             violate(Rule::KeepsPace, "before its turn");
         }
 
-        // A new task that needs something of the old one cannot start first.
-        let may_need_room = new_tasks
-            .iter()
-            .any(|new| new.status().state() < TaskState::Running)
-            && (task.spec().resources.is_some()
-                || task.endpoint.is_some()
-                || facts
-                    .revisions_of(task)
-                    .iter()
-                    .any(|it| it.affinity() == Some("require"))
-                || !task.spec().container().mounts.is_empty()
-                || !self.service.spec().task().container().mounts.is_empty());
-        if order != self.config.order() && !(order == UpdateOrder::StopFirst && may_need_room) {
+        let is_excused = order == UpdateOrder::StopFirst && self.cannot_start_first(task, facts);
+        if order != self.config.order() && !is_excused {
             violate(Rule::KeepsPace, &format!("with {order:?}"));
         }
 
@@ -239,6 +228,24 @@ impl Update {
         }
 
         self.begun.insert(slot.clone());
+    }
+
+    /// Returns true if `old` may have to stop first although the update is start-first.
+    fn cannot_start_first(&self, old: &Task, facts: &Facts) -> bool {
+        // With the label `require`, two tasks must never write to the volume at once.
+        let revision = &facts.revisions(&self.service.spec().annotations().name, self.from)[0];
+        if revision.affinity() == Some("require") {
+            return true;
+        }
+
+        // A new task that needs the old one's host port, reservation, cluster volume or place under
+        // the limit of replicas per node would otherwise wait forever.
+        let holds_room = host_ports(old).next().is_some()
+            || old.spec().resources.is_some()
+            || !old.volumes.is_empty()
+            || self.service.spec().task().placement().max_replicas > 0;
+        let mut new_tasks = self.new_tasks(&facts.life(old).slot, facts).iter();
+        holds_room && new_tasks.any(|new| new.status().state() < TaskState::Running)
     }
 
     /// Returns true until a new task of the slot is healthy or has ended, and for the delay after
