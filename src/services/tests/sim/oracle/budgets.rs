@@ -11,7 +11,8 @@ use crate::services::model::facts::reason_of;
 
 /// Checks that the hosts have enough other containers for a serving task to be stopped on purpose.
 pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
-    // Docker's drain, a forced drain, scaling and evictions ignore the budget.
+    // Docker's drain, a forced drain, scaling and evictions ignore the budget: the operator has
+    // asked for the stop regardless, or the task cannot stay.
     let is_on_purpose = match reason_of(task) {
         Some(("update" | "rollback" | "rebalance", _)) => true,
         Some(("node-drained", _)) => facts
@@ -40,6 +41,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
         && matches!(reason_of(task), Some(("node-drained", _)))
         && changed_at.is_some_and(|at| at.elapsed() <= COMMIT_TIME_MAX);
 
+    // A task on a lost node is no available member, so its stop costs nothing either.
     if is_on_purpose
         && !has_just_returned
         && !facts.is_lost(&task.node_id)

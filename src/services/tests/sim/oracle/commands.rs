@@ -222,6 +222,9 @@ fn judge_stop(old: &Task, task: &Task, facts: &Facts, trace: &mut Trace) {
 
     let reason = reason_of(task).map_or("", |(code, _)| code);
     let detail = format!("{} was stopped: {reason}", task_name(task));
+
+    // Only its deadline may end a command. During a hold, a replica stops only if an operator has
+    // scaled or stopped the service, or removed the task.
     if is_attempt(task) {
         if reason != "deadline" {
             trace.violate(Rule::MigratesOnce, detail);
@@ -247,6 +250,9 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
         if !is_held(service) || is_stopped(service) || is_paused(service) {
             continue;
         }
+
+        // Otherwise an attempt must be waiting to run, or be running on a node that can report its
+        // end.
         let mut attempts = facts.tasks_for(service).filter(|it| is_attempt(it));
         if !attempts.any(|it| {
             (is_wanted(it) && it.status().state() != TaskState::Complete)

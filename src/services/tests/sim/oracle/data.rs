@@ -1,4 +1,4 @@
-//! The first promise: a stateful task never starts without its data unless an operator has said so.
+//! The rule that a stateful task never starts without its data unless an operator has said so.
 //!
 //! Every process writes a row to each of its volumes as soon as it starts. The last row of a
 //! stateful task is a *claim*: the next task in its slot must find that row on its own host.

@@ -120,6 +120,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
 
 /// Checks that the runs of a scheduled job do not overlap.
 pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
+    // As on Docker, the runs of a job without a schedule may overlap.
     let is_scheduled = |it: &Revision| period(&it.service).is_some();
 
     // No end is reported for a deleted task or from a lost node, so the next run cannot wait for

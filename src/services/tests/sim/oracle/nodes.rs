@@ -80,6 +80,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
         return;
     }
 
+    // A file that has been deleted can no longer be sent.
     for id in file_ids(task.spec()).filter(|id| facts.files.contains_key(*id)) {
         if hosts[&task.node_id].files.get(id) != facts.file_data.get(id) {
             trace.violate(

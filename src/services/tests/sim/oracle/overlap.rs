@@ -1,4 +1,4 @@
-//! The second promise: a task never starts beside its predecessor unless its spec asks for that.
+//! The rule that a task never starts beside its predecessor unless its spec asks for that.
 
 use super::super::host::{service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, live_containers};
@@ -68,7 +68,8 @@ fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
         return false;
     }
 
-    // The first promise covers a stateful task that leaves a lost node.
+    // A lost node cannot report that its task has ended, so a replacement on another node does not
+    // wait. `data.rs` checks that a stateful task does not leave its data that way.
     if a.node_id != b.node_id && facts.was_lost(&older.node_id, facts.created(older)) {
         return false;
     }

@@ -257,6 +257,7 @@ fn is_unevenly_spread(task: &Task, chosen: &Node, facts: &Facts) -> bool {
 
 /// Checks that no container is told to start while another task has its host port.
 pub(super) fn judge_ports(host: &Host, facts: &Facts, trace: &mut Trace) {
+    // The port of a task that the managers have given up counts as free, even if it still runs.
     for new in &host.containers {
         if matches!(new.phase, Phase::Preparing | Phase::Prepared)
             && new.task.desired_state >= TaskState::Running as i32
@@ -313,6 +314,8 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 backlog.add(Rule::TakesTurns, PROMPTLY, text);
             }
 
+            // Only a task with the current spec is judged, because an outdated one is about to be
+            // replaced.
             let nodes = facts.nodes.values();
             let mut nodes = nodes.filter(|node| task.node_id.is_empty() || task.node_id == node.id);
             let service = facts.services.get(service_name(task));

@@ -169,6 +169,7 @@ impl Restore {
 fn contents(revision: &Revision, facts: &Facts) -> ServiceSpec {
     let mut spec = settings(revision.service.spec());
     let task = spec.task.get_or_insert_default();
+    // This counter only forces an update, and is not a setting that a restore must bring back.
     task.force_update = 0;
     for network in &mut task.networks {
         network.target = facts.network_names[&network.target].clone();

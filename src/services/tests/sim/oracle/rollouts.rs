@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::clock::host_time;
-use super::super::host::{service_name, task_name};
+use super::super::host::task_name;
 use super::super::{Rule, Trace};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
@@ -154,13 +154,12 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
 /// Checks that a slot gets a second task only as a successor: a prepared one, or one that starts
 /// first.
 fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
-    let has_start_first = facts
-        .revisions(service_name(task), 0)
+    let wanted = Vec::from_iter(slot_of(task, facts).filter(|other| is_wanted(other)));
+    let has_start_first = wanted
         .iter()
+        .flat_map(|other| facts.revisions_of(other))
         .any(Revision::has_start_first);
-    let count = slot_of(task, facts)
-        .filter(|other| is_wanted(other))
-        .count();
+    let count = wanted.len();
     let is_prepared = task.desired_state == TaskState::Ready as i32;
     if count > 1 + usize::from(has_start_first || is_prepared) {
         trace.violate(

@@ -181,13 +181,16 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     let is_drained = node.is_some_and(|it| it.spec().availability() == Availability::Drain);
 
     let has_reason = match reason_of(task) {
+        // Scaling down needs a spec with no more replicas than the other slots provide.
         Some(("scale", _)) => {
             revisions.len() > 1
                 && revisions.iter().any(is_surplus)
                 && !spares_idle_slot(task, facts)
         }
+        // Only a task with a mount can have to stop for a volume.
         Some(("volume" | "cluster-volume", _)) => !task.spec().container().mounts.is_empty(),
         Some(("stopped", _)) => is_stopped(service),
+        // A rebalance moves only tasks that existed at the request, and none away from its data.
         Some(("rebalance", _)) => facts.last_rebalance > facts.created(task) && !is_bound,
         Some(("node-down", _)) => {
             // A drain stops even a bound task, and does so on a down node too.
@@ -235,7 +238,8 @@ fn spares_idle_slot(task: &Task, facts: &Facts) -> bool {
     let served = facts
         .slots_of(&task.service_id)
         .filter(|(_, tasks)| is_served(tasks, facts));
-    // Until the scale is reached, a later commit may remove the idle slot too.
+    // Until the scale is reached, a later commit may remove the idle slot too. A task that has only
+    // just come to serve may have looked idle itself.
     facts.service_of(task).and_then(replicas) == Some(served.count() as u64)
         && time::now().seconds - task.status().applied_at.unwrap_or_default().seconds > 2
         && facts.revisions_of(task).iter().all(has_no_data)

@@ -174,6 +174,10 @@ impl Update {
             .slots
             .iter()
             .flat_map(|slot| self.new_tasks(slot, facts));
+
+        // After the deadline, a slot may fail without any task having ended. A node that changes,
+        // or a new task that is stopped from outside, can make the leader replace tasks out of
+        // turn.
         deadline.is_none_or(|deadline| self.started_at.elapsed() < deadline)
             && facts.disturbed.values().all(|at| *at < self.from)
             && facts.paused.values().all(|at| *at < self.from)
@@ -215,6 +219,7 @@ impl Update {
             violate(Rule::KeepsPace, "before its turn");
         }
 
+        // The slot follows the order of the update.
         let is_excused = order == UpdateOrder::StopFirst && self.cannot_start_first(task, facts);
         if order != self.config.order() && !is_excused {
             violate(Rule::KeepsPace, &format!("with {order:?}"));
