@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::file::wait_for_share;
 use crate::runtime::{Progress, STALL_TIMEOUT};
-use crate::storage::backup::throttle::spawn_low_priority;
+use crate::storage::backup::throttle::NICE;
 
 /// The time without progress after which a path counts as hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,11 +54,16 @@ pub(crate) enum Job {
 }
 
 impl Job {
+    /// Returns whether the job is short, and a request or a change of role waits for it.
+    fn is_urgent(self) -> bool {
+        matches!(self, Job::RemoveMirror | Job::Access)
+    }
+
     fn hang_timeout(self) -> Duration {
-        match self {
-            // A request or a change of role waits for these.
-            Job::RemoveMirror | Job::Access => STALL_TIMEOUT,
-            _ => HANG_TIMEOUT,
+        if self.is_urgent() {
+            STALL_TIMEOUT
+        } else {
+            HANG_TIMEOUT
         }
     }
 }
@@ -170,7 +175,7 @@ impl Workers {
         }
     }
 
-    /// Runs `work` on a low-priority thread, after any such job in the same directory. Once
+    /// Runs `work` on a thread of its own, after any such job in the same directory. Once
     /// started, the work goes on even if this call fails or is cancelled.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
@@ -280,11 +285,23 @@ fn spawn<T: Send + 'static>(
     work: impl FnOnce(&Worker) -> T + Send + 'static,
 ) -> Result<oneshot::Receiver<T>, WorkerError> {
     let name: &str = worker.job.into();
-    let tracked = move || {
+    let (done, result) = oneshot::channel();
+    let run = move || {
+        if !worker.job.is_urgent() {
+            // On Linux this affects only the calling thread. Failure is harmless.
+            let _ = rustix::process::nice(NICE);
+        }
         wait_for_share(&worker.directory);
-        worker.progress.clone().track_sync(|| work(&worker))
+        let output = worker.progress.clone().track_sync(|| work(&worker));
+
+        // The caller may start the same job again as soon as it has the result.
+        drop(worker);
+        let _ = done.send(output);
     };
-    spawn_low_priority(name, tracked).map_err(WorkerError::Thread)
+
+    let thread = std::thread::Builder::new().name(name.into());
+    thread.spawn(run).map_err(WorkerError::Thread)?;
+    Ok(result)
 }
 
 #[cfg(test)]
