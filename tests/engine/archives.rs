@@ -100,7 +100,7 @@ fn archive_restores_on_a_new_host() {
     old.sh("docker exec $(docker ps -q -f name=^db) sh -c 'echo 42 >/data/rows'");
 
     // A pair copies its newest backup into Docker's swarm directory. Doctor reports if that mirror
-    // cannot be written, until a backup succeeds again.
+    // cannot be written, here because a file has taken its place, until a backup succeeds again.
     let mirror = format!("{}/swarmd-backup", swarm_dir(&old));
     old.wait_output(&format!("rm -r {mirror}; echo >{mirror}"), "");
     old.sh("swarmctl backup create");
@@ -177,6 +177,8 @@ fn archive_restores_on_a_new_host() {
         "docker exec $(docker ps -q -f name=^db) cat /data/rows",
         "42",
     );
+
+    // Like the old host, the new one keeps exactly one backup in its swarm directory.
     new.wait_output(&count_mirrors(&new), "1");
 }
 

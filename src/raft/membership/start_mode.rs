@@ -441,6 +441,7 @@ mod tests {
     fn start_table() {
         let at = |index| LogPosition { index, term: 2 };
         let log = LocalLog { epoch: 7, raft_id: 5, last: at(10), other_members: 2, ..Default::default() };
+
         // Local data. A drill is a backup that is started at a new address.
         let member = Intact(log);
         let sole = Intact(LocalLog { other_members: 0, ..log });
@@ -471,6 +472,7 @@ mod tests {
 
         // Requests and results. `plain` is a start that asks for no recovery.
         let (plain, flag, command) = (None, Some(RecoveryRequest::Flag), Some(RecoveryRequest::Command));
+        // A detached recovery does not fence the live cluster.
         let force = |detached| Ok(StartMode::Force { detached });
         let resume = || Ok(StartMode::Resume);
         let error = |error: fn(String) -> StartError| Err(error(addr()));
@@ -488,7 +490,9 @@ mod tests {
             (Empty,    flag,    peers(&[]),                         0, Err(StartError::NothingToRecover)),
             (Corrupt,  plain,   peers(&[&live]),                    0, Err(StartError::Corrupt { has_peers: true })),
             (Corrupt,  flag,    peers(&[]),                         0, Err(StartError::Corrupt { has_peers: false })),
-            // An ordinary restart.
+
+            // An ordinary restart. It believes a removal only from its own epoch, and only if no
+            // peer there has a leader, since the removal may have been undone.
             (member,   plain,   peers(&[]),                         0, resume()),
             (member,   plain,   peers(&[&copy]),                    0, error(StartError::Duplicate)),
             (member,   plain,   peers(&[&successor, &idle]),        0, resume()),
@@ -498,11 +502,13 @@ mod tests {
             (member,   plain,   peers(&[&denies, &live]),           0, resume()),
             (member,   plain,   peers(&[&foreign_denies]),          0, resume()),
             (member,   plain,   rival(11, 2),                       0, resume()),
-            // A forced recovery.
+
+            // A forced recovery. It is refused if one on a peer would keep more writes.
             (member,   flag,    peers(&[]),                         2, force(false)),
             (member,   flag,    peers(&[&idle, &stale]),            4, force(false)),
             (member,   flag,    peers(&[&longer]),                  2, error(StartError::Outdated)),
             (member,   flag,    peers(&[&later_term]),              2, error(StartError::Outdated)),
+            // The flag may have been left in a unit file, so a live cluster is simply resumed.
             (member,   flag,    peers(&[&live]),                    2, resume()),
             (member,   command, peers(&[&live]),                    2, error(StartError::ClusterAlive)),
             (member,   flag,    peers(&[&copy]),                    2, error(StartError::Duplicate)),
@@ -510,24 +516,29 @@ mod tests {
             (member,   command, peers(&[&idle_successor]),          2, error(StartError::LeftBehind)),
             (member,   command, peers(&[&unrelated]),               2, error(StartError::LeftBehind)),
             (member,   command, peers(&[&fenced, &fenced]),         2, force(false)),
+            // A recovery must not revive a node that any epoch has removed.
             (member,   flag,    peers(&[&foreign_denies]),          0, error(StartError::NodeRemoved)),
+            // Rivals are ranked by their logs, then by raft ID. 99 stands for no limit.
             (member,   flag,    rival(11, 2),                       0, error(StartError::Rival)),
             (member,   flag,    rival(10, 5),                       0, error(StartError::Rival)),
             (member,   flag,    rival(10, 4),                      10, error(StartError::Rival)),
             (member,   flag,    rival(9, 6),                       10, error(StartError::Rival)),
             (member,   flag,    rival(0, 0),                       99, Ok(StartMode::Wait)),
+            // Engines report no leader, so they are assumed to have one if a quorum is running.
             (member,   flag,    opaque(OpaquePeer::Engine, &[]),    2, force(false)),
             (member,   flag,    opaque(OpaquePeer::Engine, &[&idle]), 2, error(StartError::EngineQuorum)),
             (member,   flag,    opaque(OpaquePeer::Locked, &[]),    2, error(StartError::PeerLocked)),
             (member,   flag,    opaque(OpaquePeer::DiskFull, &[]),  2, error(StartError::PeerDiskFull)),
             (member,   flag,    opaque(OpaquePeer::Untrusted, &[]), 2, error(StartError::PeerUntrusted)),
-            // The only member of its group.
+
+            // The only member of its group. If that has since grown, it would be a second leader.
             (sole,     command, peers(&[]),                         0, force(false)),
             (sole,     plain,   peers(&[&successor]),               0, resume()),
             (sole,     plain,   peers(&[&grown]),                   0, error(StartError::LeftBehind)),
             (sole,     flag,    peers(&[&grown]),                   2, error(StartError::LeftBehind)),
             (sole,     plain,   peers(&[&live, &longer]),           0, resume()),
-            // A restored backup.
+
+            // A restored backup. Only a drill may run beside its live cluster.
             (restored, plain,   peers(&[]),                         0, Err(StartError::Restored)),
             (restored, flag,    peers(&[]),                         2, force(false)),
             (restored, flag,    peers(&[&live]),                    2, error(StartError::LeftBehind)),

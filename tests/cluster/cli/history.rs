@@ -67,13 +67,16 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     assert_eq!(rows[0]["actor"]["user"], sh("id -un"));
     assert_eq!(rows[0]["actor"]["listener"], "control");
 
-    // Remove the stack. Only `--show-secrets` reveals the value that the history has kept.
+    // Remove the stack between two backups, of which the first is encrypted. A second removal is
+    // refused.
     sh(
         "ctl backup create --dir $PWD/sealed --passphrase-file passphrase
         ctl service rm web; ctl secret rm key
         ctl backup create --dir $PWD/removed",
     );
     assert!(try_sh("ctl service rm web; ctl secret rm key").is_err());
+
+    // Only `--show-secrets` reveals the value that the history has kept.
     let shown = sh(
         "ctl history; ctl history --format json; ctl history diff key
         ctl history restore --stack shop --dry-run
@@ -123,12 +126,12 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let refusal = try_sh(&format!("ctl history restore --stack shop {unencrypted}")).unwrap_err();
     assert_contains(&refusal, "is not an encrypted backup");
 
-    // The encrypted backup still restores the stack, with the secret's value.
+    // The encrypted backup still restores the stack, so the secret's name is taken again.
     sh("ctl history restore --stack shop --from sealed/backup-* --passphrase-file passphrase");
     assert_contains(&sh("ctl service inspect web"), "A=first");
     assert!(try_sh("printf x | ctl secret create key -").is_err());
 
-    // `swarm-db` finds that value, and the record of the restore, in the stopped manager.
+    // `swarm-db` finds the secret's value, and the record of the restore, in the stopped manager.
     node.stop();
     let state = node.state_dir().display().to_string();
     assert_contains(
@@ -140,7 +143,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         "by restore",
     );
 
-    // The value has never been logged.
+    // The log has the refused requests, but never the value.
     let log = node.read_log().join("\n");
     assert_contains(&log, "request refused");
     assert!(!log.contains(VALUE) && !log.contains(VALUE_BASE64));

@@ -78,7 +78,7 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
     let json = manager.ctl_json(&["volume", "ls"]);
     assert_eq!(json["volumes"][0]["copies"][0]["service"], "db", "{json}");
 
-    // A reader of its volume follows it.
+    // A reader of its volume follows it, and so is one of the services that cannot move below.
     ctl(
         &manager,
         "service create --name backup --update-monitor 0s --mount source=data,target=/d,readonly backup:1",
@@ -163,6 +163,9 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
             .then_some(())
             .ok_or(output)
     });
+
+    // The first `new` is the removed node, and the second the one that has just joined. The
+    // removed node's copy is then released by its ID.
     ctl(&manager, "node replace new new");
     manager.ctl(&["volume", "release", "data", "--node", new_id.trim()]);
     wait_output(&manager, "volume ls", "DATA data db 1 new current");

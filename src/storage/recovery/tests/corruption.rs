@@ -268,6 +268,8 @@ mod counted {
             let copy = TempDir::new().unwrap();
             copy_dir(template.path(), copy.path());
             corruption(copy.path());
+
+            // Opening never panics. If it succeeds, the identity and every entry are intact.
             let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
                 .unwrap_or_else(|_| panic!("opening panicked: {case}"));
             match outcome {
@@ -279,6 +281,7 @@ mod counted {
                     true
                 }
                 Err(error) => {
+                    // A refusal reports corruption or an unknown format, and names a raft path.
                     let text = error.to_string();
                     let is_other_version = text.contains("the version that wrote it");
                     assert!(
@@ -294,6 +297,7 @@ mod counted {
             }
         };
 
+        // The seed is fixed, so that a failing cut can be repeated.
         const SEED: u64 = 20_261_201;
         let mut random = StdRng::seed_from_u64(SEED);
         let (mut opened, mut refused) = (0, 0);

@@ -84,7 +84,7 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
         assert_eq!(list_node_ids(&env, filter).await, expected);
     };
 
-    // Results follow the order of the filter's values, then the index, so not always the IDs.
+    // Empty filters, like absent ones, match every node.
     check(&|_| {}, "a1 b2 c3 d4").await;
     let without_filters = Request::new(ListNodesRequest { filters: None });
     assert_eq!(
@@ -94,11 +94,14 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
         4
     );
 
-    // Name filters are case-sensitive, although the index is not.
+    // Name filters are case-sensitive, although the index is not. Results follow the order of the
+    // filter's values, then the index, so not always the IDs.
     check(&|f| f.names = strings(&["Beta"]), "b2").await;
     check(&|f| f.names = strings(&["beta"]), "").await;
     check(&|f| f.names = strings(&["beta2", "alpha"]), "c3 a1").await;
     check(&|f| f.name_prefixes = strings(&["b", "B"]), "b2 c3").await;
+
+    // `d4` has no name, so only a prefix of its ID finds it.
     check(&|f| f.name_prefixes = strings(&[""]), "a1 b2 c3").await;
     check(&|f| f.id_prefixes = strings(&["a", "d", "x"]), "a1 d4").await;
 

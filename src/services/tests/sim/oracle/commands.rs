@@ -215,7 +215,8 @@ fn judge_stop(old: &Task, task: &Task, facts: &Facts, trace: &mut Trace) {
         return;
     };
 
-    // A drain or the loss of its node stops any task.
+    // A drain or the loss of its node stops any task. So may new labels or a new description of the
+    // node, by a constraint or a reservation.
     if facts.was_disturbed(&task.node_id, facts.created(task)) {
         return;
     }

@@ -346,6 +346,7 @@ pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
                     && mounts.any(|it| it.name == mount.name)
             };
 
+            // A job's task is never paired with a predecessor that it has to replace.
             if new.job_iteration.is_none()
                 && facts
                     .slot_of(new)
