@@ -78,6 +78,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 50;
 /// The longest such pause, for a search that met a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The shortest pause between scheduled backups. If they take longer than their interval, a
+/// requested backup would otherwise never get its turn.
+const SCHEDULE_GAP_MIN: Duration = Duration::from_millis(250);
 /// Time between a change and its backup. One act, such as a join, consists of several changes.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Interval for noticing, during a stop, that the store was released.
@@ -657,7 +660,10 @@ impl Backups {
             let now = unix_now();
             let started = Instant::now();
             let newest = self.state().newest.map(|newest| newest.created_unix_s);
-            let delay = schedule::due_in(newest, now, interval, failures);
+            let mut delay = schedule::due_in(newest, now, interval, failures);
+            if newest.is_some() {
+                delay = delay.max(SCHEDULE_GAP_MIN);
+            }
             let next = now.saturating_add_unsigned(delay.as_secs());
             self.state.lock().next_unix_s = Some(next);
 
