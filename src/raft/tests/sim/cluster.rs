@@ -1318,8 +1318,8 @@ impl Cluster {
             return violation("announced its leadership");
         }
 
-        // A term accepts proposals before it is announced, so this also notices an announcement that
-        // would begin and end within one step.
+        // A term accepts proposals before it is announced, so this also notices an announcement
+        // that would begin and end within one step.
         let proposal = Proposal {
             request_id: 0,
             data: 0u64.to_be_bytes().into(),

@@ -47,9 +47,11 @@ struct LeaderConnection {
     channel: Channel,
     /// Cancelled when another member becomes the leader, or the link is dropped.
     deposed: CancellationToken,
-    /// Cancelled when a call cannot be sent or there is no leader. The connection is then not reused.
+    /// Cancelled when a call cannot be sent or there is no leader. The connection is then not
+    /// reused.
     stale: CancellationToken,
-    /// [`LeaderLookup::outages_seen`] before the dial. The connection is not reused once that grows.
+    /// The value of [`LeaderLookup::outages_seen`] before the dial. The connection is not reused
+    /// after a later outage.
     outages_seen: u64,
 }
 
