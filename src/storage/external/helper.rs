@@ -9,7 +9,7 @@
 //!
 //! The manager therefore never opens a file on a share itself, and a worker first has a helper
 //! check that the share responds. A helper holds none of the manager's locks or sockets, so one
-//! that hangs delays neither a stop nor the next start. It exits once it finds its socket closed.
+//! that hangs delays neither a stop nor the next start. It is killed when the manager exits.
 //!
 //! Workers still list, create and rename directories themselves. NFS and a stopped FUSE process let
 //! a signal end such a call. One gap remains: a FUSE process may pass the check, and then receive
@@ -21,10 +21,12 @@ use std::io::{self, BufReader, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 
 use parking_lot::Mutex;
+use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -128,6 +130,8 @@ fn helper_error(cause: impl std::fmt::Display) -> io::Error {
 struct Process {
     child: Child,
     socket: BufReader<UnixStream>,
+    /// Keeps the thread that started the child alive.
+    _parent: mpsc::Sender<()>,
 }
 
 impl Process {
@@ -138,11 +142,30 @@ impl Process {
         // A program that reads the manager's output would wait for a helper that shares it.
         command.stdout(Stdio::null()).stderr(Stdio::null());
 
+        let (parent, released) = mpsc::channel();
         Ok(Process {
-            child: command.spawn()?,
+            child: spawn_from_idle_thread(command, released)?,
             socket: BufReader::new(socket),
+            _parent: parent,
         })
     }
+}
+
+/// Starts `command` from a new thread, which then only waits until `released` is closed.
+///
+/// The kernel kills a helper when the thread that started it ends. A worker would end too early,
+/// or never if it hangs. This thread ends as soon as the manager begins to exit.
+fn spawn_from_idle_thread(mut command: Command, released: mpsc::Receiver<()>) -> io::Result<Child> {
+    let (started, child) = mpsc::channel();
+    let thread = std::thread::Builder::new().name("helper-parent".into());
+    thread.spawn(move || {
+        let _ = started.send(command.spawn());
+
+        // The command holds the helper's end of the socket, which would hide the helper's exit.
+        drop(command);
+        let _ = released.recv();
+    })?;
+    child.recv().map_err(io::Error::other)?
 }
 
 impl Drop for Process {
@@ -158,6 +181,10 @@ fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
 
 /// Runs a helper, whose standard input is its socket, until the manager closes that socket.
 pub fn run() -> io::Result<()> {
+    // A call that hangs may hold the kernel's lock on a directory. No signal ends a worker's wait
+    // for that lock, so the manager could not exit unless the helper is killed with it.
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut calls = BufReader::new(&socket);
     let mut file = None;

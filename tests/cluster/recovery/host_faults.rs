@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
+use std::process::Command;
 
 use rustix::process::Signal;
 
@@ -203,6 +204,36 @@ fn open_file_on_a_frozen_share_keeps_no_lock_or_port_after_a_crash() {
     node.wait_exit();
     node.start_and_wait_ready();
     node.ctl(&["network", "create", "after-crash"]);
+}
+
+/// A helper that stayed could hold a directory's lock, for which the manager would wait as it exits.
+#[test]
+fn helpers_that_hang_end_with_the_manager() {
+    let mut node = Swarmd::prepare(&[]);
+    let share = node.dir.path().join("share");
+    fs::create_dir(&share).unwrap();
+    let Some(_mount) = FaultyMount::cover(&share, Hung) else {
+        return;
+    };
+    node.flags
+        .push(format!("--backup-dir={}/backups", share.display()));
+    node.start_and_wait_ready();
+
+    let helpers = wait_for("a helper runs", TIMEOUT, || {
+        let mut pgrep = Command::new("pgrep");
+        pgrep.args(["--parent", &node.pid().to_string(), "--full", "run-helper"]);
+        stdout(pgrep.output().unwrap())
+    });
+
+    node.kill();
+    for pid in helpers.lines() {
+        // A process that has ended has no command line, even before it is reaped.
+        wait_for("the helper has ended", TIMEOUT, || {
+            let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let has_ended = command_line.is_empty();
+            has_ended.then_some(()).ok_or(format!("{pid} still runs"))
+        });
+    }
 }
 
 #[test]
