@@ -361,7 +361,7 @@ impl Cluster {
     }
 
     /// Returns whether a host has stored the mark of a diverged state.
-    fn is_marked(&self, host: usize) -> bool {
+    pub(crate) fn is_marked(&self, host: usize) -> bool {
         self.hosts[host].disk.is_marked_diverged().unwrap()
     }
 

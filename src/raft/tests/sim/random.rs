@@ -243,7 +243,11 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
             let Some(survivor) = (0..host_count).filter(has_data).max_by_key(log_end) else {
                 return Ok(());
             };
-            perform(cluster, Action::Recover, survivor)?;
+            if leaderless_seconds < 60 {
+                perform(cluster, Action::Recover, survivor)?;
+            } else {
+                recover_without_marked_peers(cluster, survivor, host_count)?;
+            }
         }
 
         cluster.run(SECOND)?;
@@ -258,6 +262,26 @@ fn repair(cluster: &mut Cluster, host_count: usize, may_need_force: bool) -> Res
         }
     }
     Err(Violation::NotConverged)
+}
+
+/// Stops the other hosts that are marked as diverged, and forces a recovery on `survivor`.
+///
+/// If a majority is marked, its members keep electing each other. Each election adds an entry that
+/// the recovering host lacks, so its recovery is refused for as long as they run.
+fn recover_without_marked_peers(
+    cluster: &mut Cluster,
+    survivor: usize,
+    host_count: usize,
+) -> Result {
+    for host in 0..host_count {
+        if host != survivor && cluster.is_marked(host) {
+            perform(cluster, Action::Kill, host)?;
+        }
+    }
+
+    // The recovery must have finished before the caller starts those hosts again.
+    perform(cluster, Action::Recover, survivor)?;
+    cluster.run(5 * SECOND)
 }
 
 /// Runs one seed, optionally with a safety mechanism `disabled`, and returns its result and a
