@@ -83,6 +83,19 @@ pub(crate) fn own_program(subcommand: &str) -> Command {
     command
 }
 
+/// Has the kernel kill the child when the thread that starts it ends. That is in force before the
+/// start returns, so the child cannot be given work and then miss the end of its parent.
+pub(crate) fn kill_with_parent_thread(command: &mut Command) {
+    let setup = || -> io::Result<()> {
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+        Ok(())
+    };
+    // SAFETY: the closure makes one system call, which is async-signal-safe.
+    unsafe {
+        command.pre_exec(setup);
+    }
+}
+
 /// Returns a command that runs an operator's script, with the environment of this process.
 pub(crate) fn shell(script: &str) -> tokio::process::Command {
     let mut shell = command("/bin/sh");

@@ -26,7 +26,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
 use parking_lot::Mutex;
-use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -142,6 +141,9 @@ impl Process {
         // A program that reads the manager's output would wait for a helper that shares it.
         command.stdout(Stdio::null()).stderr(Stdio::null());
 
+        // A call that hangs may hold the kernel's lock on a directory. No signal ends a worker's
+        // wait for that lock, so the manager could not exit unless the helper is killed with it.
+        spawn::kill_with_parent_thread(&mut command);
         let (parent, released) = mpsc::channel();
         Ok(Process {
             child: spawn_from_idle_thread(command, released)?,
@@ -181,10 +183,6 @@ fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
 
 /// Runs a helper, whose standard input is its socket, until the manager closes that socket.
 pub fn run() -> io::Result<()> {
-    // A call that hangs may hold the kernel's lock on a directory. No signal ends a worker's wait
-    // for that lock, so the manager could not exit unless the helper is killed with it.
-    set_parent_process_death_signal(Some(Signal::KILL))?;
-
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut calls = BufReader::new(&socket);
     let mut file = None;
