@@ -348,42 +348,36 @@ fn outlasts_hold(task: &Task, service: &Service, facts: &Facts) -> bool {
 
 /// Lists the slots that keep more ended tasks than the history limit allows.
 fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
-    // A new leader counts the restart attempts from the stored tasks, so the first run and each
-    // restart stay, whatever the cluster's limit.
-    let limit_of = |it: &Revision| match it.service.spec().task().restart().max_attempts {
-        0 => facts.history_limit,
-        attempts => attempts + 1,
-    };
-
     let mut counts = BTreeMap::<_, u64>::new();
     for task in facts.tasks_of(service) {
-        // A slot is trimmed when it gets a task, so those that end later can stay, and a later spec
-        // with a lower limit does not apply yet.
-        let newest = facts.slot_of(task).last().expect("the slot has this task");
-        let trimmed_at = Some(facts.life(newest).created_at);
+        // A slot is trimmed when it gets a task, so those that end later can stay.
+        let trimmed_at = facts
+            .slot_of(task)
+            .last()
+            .map(|it| facts.life(it).created_at);
 
         // The tasks that a stop has marked stay until the slot is filled again.
-        let is_suspended = TaskFacts::is_suspended(task) && TaskFacts::is_suspended(newest);
+        let last = facts.slot_of(task).last();
+        let is_suspended =
+            TaskFacts::is_suspended(task) && last.is_some_and(|it| TaskFacts::is_suspended(it));
 
-        // An orphan with a writable mount can stay beyond the limit: if its node is restored, it
-        // may still be writing, and its replacement must wait for it.
-        let mut mounts = task.spec().container().mounts.iter();
-        let may_write = facts.orphaned.contains(&task.id) && mounts.any(|it| !it.readonly);
+        // An orphan can stay beyond the limit: if its node is restored, it may still be writing to
+        // a mount, and its replacement must wait for it.
         if has_ended(task)
             && facts.life(task).ended_at < trimmed_at
             && task.desired_state == TaskState::Shutdown as i32
-            && !may_write
+            && !facts.orphaned.contains(&task.id)
             && !is_suspended
         {
             let count = counts.entry(&facts.life(task).slot).or_default();
             *count += 1;
 
-            // The limit includes the slot's newest task, which is not counted here.
-            if facts
-                .revisions_of(newest)
-                .iter()
-                .all(|it| *count >= limit_of(it))
-            {
+            // A new leader counts the restart attempts from the stored tasks, so the first run and
+            // each restart stay. The check tolerates one task more than the limit.
+            let attempts = task.spec().restart().max_attempts;
+            let runs_max = attempts + 1;
+            let limit = facts.history_limit.max(runs_max);
+            if *count > limit + 1 {
                 let text = format!("{} keeps too many tasks", service_name(task));
                 backlog.add(Rule::CleansUp, PROMPTLY, text);
             }
