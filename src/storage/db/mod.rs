@@ -58,6 +58,9 @@ pub(crate) use error::DbError;
 pub use options::DbOptions;
 pub use view::{Row, Rows, View};
 
+/// The pause between the attempts of a write that RocksDB has stalled.
+const STALL_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
+
 /// Keys of the `meta` family.
 pub mod meta {
     /// The position of the last applied entry.
@@ -879,24 +882,40 @@ impl<'a> Changes<'a> {
 
     /// Writes the batch. It survives a process crash, and a power loss after the next sync.
     pub fn commit(self) -> Result<(), DbError> {
-        self.write(&WriteOptions::default())
+        self.write(|db, batch| db.write_opt(batch, &WriteOptions::default()))
     }
 
     /// Writes the batch, and makes it and everything before it durable.
     pub fn commit_synced(self) -> Result<(), DbError> {
         let mut options = WriteOptions::default();
         options.set_sync(true);
-        self.write(&options)
+        self.write(|db, batch| db.write_opt(batch, &options))
     }
 
     /// Writes the batch to the memtables alone. Any crash before the next flush loses it.
     pub(super) fn commit_without_wal(self) -> Result<(), DbError> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.write(&options)
+
+        // RocksDB stalls a write until a flush has made room, even if that flush has failed on a
+        // full disk. A new attempt returns that failure instead, so wait out a stall here.
+        options.set_no_slowdown(true);
+        self.write(|db, batch| {
+            loop {
+                match db.write_opt(WriteBatch::from_data(batch.data()), &options) {
+                    Err(error) if error.kind() == rocksdb::ErrorKind::Incomplete => {
+                        std::thread::sleep(STALL_POLL_INTERVAL);
+                    }
+                    result => return result,
+                }
+            }
+        })
     }
 
-    fn write(mut self, options: &WriteOptions) -> Result<(), DbError> {
+    fn write(
+        mut self,
+        write_batch: impl FnOnce(&rocksdb::DB, WriteBatch) -> Result<(), rocksdb::Error>,
+    ) -> Result<(), DbError> {
         fail::fail_point!("db::write", |_| Err(DbError::Files(
             "injected failure of a database write".into()
         )));
@@ -909,7 +928,7 @@ impl<'a> Changes<'a> {
         self.put(ColumnFamily::Meta, &batch_key(*last_batch + 1), b"");
 
         self.db.check_wal()?;
-        if let Err(error) = self.db.db.write_opt(self.batch, options) {
+        if let Err(error) = write_batch(&self.db.db, self.batch) {
             // RocksDB names the file in its message, and WAL files end in `.log`.
             let in_wal = error.as_ref().contains(".log: ");
             let error = rocksdb_error("write to", &self.db.path, error);
