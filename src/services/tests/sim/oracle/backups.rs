@@ -146,8 +146,11 @@ impl Restored {
         }
     }
 
+    /// Checks that a container which has just started cannot damage data that is newer than the
+    /// backup.
     pub(super) fn judge_start(&self, task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
-        // The lost cluster has ordered this start.
+        // The host had been told to start this task before the restore. That was the lost cluster's
+        // decision, and these rules judge only those of the restored one.
         if self.assigned.get(&task.id) >= Some(&RUNNING) {
             return;
         }
@@ -166,8 +169,10 @@ impl Restored {
             );
         }
 
-        // An unknown container may hold any volume or address, so no task starts beside one. A task
-        // that writes to a volume also waits for its slot, unless it starts first.
+        // A replica that writes to a volume must wait for the other containers of its slot. The
+        // exception is start-first, with which the operator has asked for an overlap. Any spec
+        // since the task's creation counts, because the leader may have decided under any of them.
+        // As in `overlap.rs`, this rule is not for jobs.
         let is_exclusive = task.job_iteration.is_none()
             && volume_mounts(task.spec(), task.slot)
                 .iter()
@@ -176,6 +181,10 @@ impl Restored {
                 .revisions_of(task)
                 .iter()
                 .any(|it| it.has_start_first());
+
+        // An unknown container may hold any volume or address, so no task at all may start beside
+        // one. Only the task's own host is searched, since other hosts have their own local
+        // volumes.
         for other in hosts[&task.node_id].live_containers().map(|it| &it.task) {
             let is_rival = is_exclusive && other.id != task.id && share_slot(task, other);
             if is_rival || self.unknown.contains(&other.id) {

@@ -161,17 +161,25 @@ impl Data {
             return true;
         }
 
-        // A failed move is taken back, and leaves the rows of its first seconds behind.
+        // The operator has taken back a move to another node before it had completed. The task then
+        // returns to its old home, and leaves behind the rows that it wrote on the new one. The
+        // oracle keeps only the latest claim and so no longer knows the old home. It accepts any
+        // node.
         let undoes_claim = |it: &Revision| it.undoes_pin && it.from >= claim.since;
         if revisions.iter().any(undoes_claim) {
             return true;
         }
 
-        // With `prefer` or `none`, the operator has put availability before the data.
+        // With the affinity `prefer` or `none`, the operator has put availability before the data.
+        // One such spec since the claim is enough, because the task may have been placed under that
+        // spec.
         if !revisions.iter().all(Revision::requires_data) {
             return true;
         }
 
+        // Otherwise the operator must have sent the task to this node, by a pin or by replacing its
+        // home. A volume that the operator has released has no home, so its task may start
+        // anywhere.
         self.homes(owner, facts)
             .is_none_or(|homes| homes.contains(node_id))
     }

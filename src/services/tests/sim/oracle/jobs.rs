@@ -141,6 +141,8 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
 
 /// Lists the tasks of earlier runs, and the idle jobs that should be running.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
+    // Release commands are left to `commands::survey`. A stopped job is not meant to run, and
+    // `Order::survey` checks that its tasks stop.
     for (name, job) in facts
         .services
         .iter()
@@ -158,9 +160,15 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
             );
         }
 
-        // A task that fails during its restart delay is replaced only afterwards.
+        // The checks below are for idle jobs. A job is busy while a node has one of its tasks, or
+        // while a wanted task has not completed. That includes a failed task: one that fails during
+        // its restart delay is replaced only afterwards.
         let is_unfinished = |it: &Task| is_wanted(it) && it.status().state() != TaskState::Complete;
-        // A global job waits for the nodes that may be about to return.
+
+        // A global job can also be in the middle of a run without any task. It needs a result from
+        // each node that is about to register or reconnect, but creates tasks only on ready nodes,
+        // and its next scheduled run waits meanwhile. For simplicity, no job is judged while there
+        // is such a node.
         let is_known = |state| matches!(state, State::Ready | State::Down);
         if facts
             .tasks_of(job)

@@ -406,11 +406,16 @@ fn survey_services(
     let mut add = |text| backlog.add(Rule::HasItsAddresses, PROMPTLY, text);
     for (name, service) in &facts.services {
         let (spec, endpoint) = (service.spec(), service.endpoint());
+
+        // A service that needs a nearly full network is skipped, because its virtual IP and its
+        // tasks may rightly be waiting for a free address.
         let needed = needed_networks(spec.task(), spec.endpoint(), facts);
         if !needed.is_disjoint(nearly_full) {
             continue;
         }
 
+        // The service has a virtual IP in exactly the networks that it needs, and each port that it
+        // asks for. Asking for port 0 leaves the number to the allocator.
         let networks = BTreeSet::from_iter(endpoint.virtual_ips.iter().map(|it| &it.network_id));
         let is_given = |asked: &PortConfig| {
             endpoint.ports.iter().any(|given| {
@@ -422,12 +427,19 @@ fn survey_services(
         let is_allocated = networks == needed
             && endpoint.ports.len() == spec.endpoint().ports.len()
             && spec.endpoint().ports.iter().all(is_given);
-        // A held service keeps the endpoint of its old tasks, and a release command has none.
+
+        // Two kinds of service have another endpoint than their spec suggests. While a new spec is
+        // held for its release command, the old tasks serve on, so the service keeps their ports
+        // and virtual IPs. The job that runs such a command uses DNS round robin, and so has no
+        // virtual IPs.
         if !is_allocated && !is_held(service) && !is_owned(service) {
             add(format!("{name} has {endpoint:?}"));
         }
 
-        // A successor stays new while it waits for a dependency or a disruption budget.
+        // A wanted task must get its addresses, and so leave the state `New`. But the successor of
+        // a running task is kept there until its service's dependencies are ready and the
+        // disruption budget can spare the replica. Only tasks of the current spec are judged,
+        // because the networks and dependencies that are checked here are those of that spec.
         for task in facts.tasks_of(service) {
             if is_wanted(task)
                 && task.status().state() == TaskState::New

@@ -129,6 +129,8 @@ fn judge_variable(task: &Task, facts: &Facts, trace: &mut Trace) {
 
 /// Lists the nodes whose stored state does not match their host's connection.
 pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
+    // After a power cut, the leader cannot tell a dead host from one that is still booting. It
+    // gives the nodes time to boot before it marks them down.
     let may_be_booting = facts
         .cold_start_at
         .is_some_and(|at| at.elapsed() < BOOT_GRACE);
@@ -140,13 +142,17 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         if host.has_session() {
             survey_session(node, host, facts, backlog);
         } else if host.is_online() {
+            // The host can reach the managers, so it must register. It may first have to find a new
+            // leader.
             backlog.add(
                 Rule::MatchesHosts,
                 ELECTION_GRACE,
                 describe("has no session"),
             );
         } else if state == State::Down {
-            // A task with mounts may never be orphaned, because a successor must wait for its end.
+            // The tasks of a node that stays down must be orphaned. The leader never orphans a task
+            // that writes to a mount, because its successor must wait for its real end. This check
+            // leaves out every task with a mount, whether writable or not.
             for task in facts
                 .active_on(id)
                 .filter(|it| it.spec().container().mounts.is_empty())
@@ -159,7 +165,12 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
                 );
             }
         } else if !may_be_booting && !host.heartbeats.is_empty() {
-            // A node is unknown until it has found the new leader.
+            // The host is offline, so its node must be marked down. A host that has never sent a
+            // heartbeat is not judged: its node may not have registered, and then the leader that
+            // created the node has no deadline for it.
+            //
+            // A new leader marks each node as unknown, and gives it the longer time to find that
+            // leader.
             let grace = if state == State::Unknown {
                 ELECTION_GRACE
             } else {

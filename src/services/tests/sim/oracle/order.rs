@@ -219,16 +219,23 @@ fn ends_slot(task: &Task, change: &Change, facts: &Facts) -> bool {
 }
 
 /// Returns true if a task may have to wait for a predecessor, for another release command, or for
-/// the replacement of a dependency.
+/// the replacement of a dependency. It errs towards true, so as not to repeat the leader's logic.
 fn may_wait_for_task(task: &Task, facts: &Facts) -> bool {
     let mut others = facts
         .tasks
         .values()
         .filter(|it| it.id != task.id && is_active(it));
     others.any(|other| {
+        // Any task that is stopping counts, because a predecessor need not be in the same slot. It
+        // may be a removed service's task that writes to the same volume, or another replica with
+        // the old endpoint mode; see `model::slot::predecessors`.
         !is_wanted(other)
+            // A task of the same slot has to stop first, unless the service is start-first.
             || facts.life(other).slot == facts.life(task).slot
+            // The release commands of a stack run one at a time, and scripts use one stack.
             || (is_attempt(task) && is_attempt(other) && is_to_run(other))
+            // A release command does not rely on a dependency's task that is about to be replaced:
+            // a migration would lose its database. Which service the successor has is not checked.
             || (is_attempt(task) && !is_serving(other) && Succession::of(other).is_some())
     })
 }

@@ -297,8 +297,11 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     }
 }
 
-/// Lists the tasks that should have left their node, or should have got one. A pending task with
-/// mounts is left out, because it may be waiting for its data.
+/// Lists the tasks that should have left their node, or should have got one.
+///
+/// A pending task may be waiting for the node that has its data, or for a cluster volume, although
+/// it fits elsewhere. Even a task that only reads a volume follows its writer. This check does not
+/// work out which mounts tie a task to a node, and so leaves out every pending task with a mount.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     for task in facts.tasks.values().filter(|task| is_wanted(task)) {
         if is_active(task) {
@@ -314,8 +317,9 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 backlog.add(Rule::TakesTurns, PROMPTLY, text);
             }
 
-            // Only a task with the current spec is judged, because an outdated one is about to be
-            // replaced.
+            // A task must not stay pending while a node has room for it. A global task can only use
+            // its own node. Only tasks with the current spec are judged, because an update may be
+            // about to replace the others.
             let nodes = facts.nodes.values();
             let mut nodes = nodes.filter(|node| task.node_id.is_empty() || task.node_id == node.id);
             let service = facts.services.get(service_name(task));

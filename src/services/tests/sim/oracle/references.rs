@@ -84,6 +84,8 @@ pub(super) fn judge_deletion(id: &str, file: &Annotations, facts: &Facts, trace:
 /// Lists the old versions of files, and the attachments of volumes, that nothing uses any more.
 pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
     let tasks = facts.tasks.values().filter(|task| !has_ended(task));
+    // An old version of a secret or config must be deleted, unless a service's current or previous
+    // spec has it, or a task that has not ended.
     for (id, file) in facts
         .files
         .iter()
@@ -96,7 +98,8 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         let specs = specs
             .map(|spec| spec.task())
             .chain(tasks.clone().map(|task| task.spec()));
-        // A current version can name the one to fall back to.
+        // During a rotation, the label `swarmmanager.fallback` of the current version has the ID of
+        // the last one that worked, which is then kept too. The ID is looked for in all labels.
         let labels = facts.files.values().flat_map(|it| it.labels.values());
         if !specs
             .flat_map(file_ids)
@@ -111,14 +114,20 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         }
     }
 
+    // A cluster volume must be detached from a node on which no task uses it.
     for (id, volume) in &facts.volumes {
         for node_id in volume.publish_status.iter().map(|it| &it.node_id) {
-            // A task that waits for a node may be about to use the attachment.
+            // A task lists its volumes only once it has a node. Until then the oracle cannot tell
+            // from that list whether the task is about to use this attachment, so any task without
+            // a node counts.
             let may_use = |task: &Task| {
                 task.node_id.is_empty()
                     || (task.node_id == *node_id && task.volumes.iter().any(|it| it.id == *id))
             };
-            // A detach needs the node to unmount the volume, and the disk service to work.
+
+            // A detach has two steps. The node unmounts the volume and reports that, for which it
+            // needs a session. Then the disk service detaches it, which fails while that service
+            // has a fault.
             if hosts[node_id].has_session()
                 && !facts.is_detach_faulty
                 && !tasks.clone().any(|task| may_use(task))

@@ -218,26 +218,33 @@ impl Replacements {
 
     /// Returns true if a drain may stop the task without preparing a successor.
     fn is_exempt_from_drain(&self, task: &Task, facts: &Facts) -> bool {
+        // The conditions below count from the commit that drained the node. If the oracle has seen
+        // no such commit, it knows of no time for which the task had to be kept.
         let Some((since, index)) = self.drains.get(&task.node_id) else {
             return true;
         };
 
-        // At its deadline a drain stops whatever still runs, and Docker's drain has no time at all.
-        // Nor does a drain wait for the tasks of a node that has gone down.
+        // At its deadline a drain stops whatever still runs. A drain through the Docker API has a
+        // deadline of zero, because scripts rely on its timing. The leader's count can be two
+        // seconds ahead of the oracle's: it begins before the commit, and is rounded down to a
+        // whole second.
+        //
+        // A drain also ends when its node goes down, and does not resume if the node returns.
         if since.elapsed() + 2 * COMMIT_TIME_MAX >= facts.drain_deadline(&task.node_id)
             || facts.was_lost(&task.node_id, *index)
         {
             return true;
         }
 
-        // A global task cannot move. It stops last, since it may be the replicas' proxy.
+        // A global task cannot move, so it has no successor to wait for. But it must stop after the
+        // node's replicas, since it may be their proxy.
         if task.slot == 0 {
             return !facts
                 .active_on(&task.node_id)
                 .any(|it| it.slot != 0 && is_serving(it));
         }
 
-        // A replica that is never restarted gets no successor.
+        // A replica with the restart condition `none` gets no successor, so waiting gains nothing.
         task.spec()
             .restart
             .is_some_and(|it| it.condition() == RestartCondition::None)

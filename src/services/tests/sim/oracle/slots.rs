@@ -39,11 +39,16 @@ impl Restarts {
         trace: &mut Trace,
     ) {
         let tasks = facts.slot_of(task);
+
+        // `last` is the task before the new one. A slot's first task is no restart, and a removed
+        // service has no policy to check.
         let ([.., last, _], Some(service)) = (tasks, facts.service_of(task)) else {
             return;
         };
 
-        // An old task that has outlived its failed successors is restarted under its own policy.
+        // The checks below assume that the new task restarts `last`. If a task of another spec has
+        // ended after `last`, the new one may restart that task instead, under that task's policy.
+        // For example, an old task serves on while its successors fail, and then exits itself.
         let ended_at = |it: &Task| facts.life(it).ended_at;
         if tasks.iter().any(|it| {
             it.spec_version != last.spec_version
@@ -54,7 +59,8 @@ impl Restarts {
         }
 
         // Only the program's own exits use up attempts, and a new spec or run starts the count
-        // again.
+        // again. An exit on a node that was down, drained or changed during the task's life may be
+        // the node's doing, so it does not count either.
         let exited_at = |old: &Task| {
             let counts = old.spec_version == service.spec_version
                 && old.job_iteration == task.job_iteration
@@ -63,7 +69,9 @@ impl Restarts {
                 && !facts.was_disturbed(&old.node_id, facts.created(old));
             process_of(hosts, old).exited_at.filter(|_| counts)
         };
-        // An update gives a slot a task whatever the restart policy says.
+
+        // An update gives a slot a task whatever the restart policy says. Even a paused update does
+        // so for a replica that keeps failing, since the new spec may be the fix.
         let Some(last_exit) = exited_at(last).filter(|_| !is_unfinished(service)) else {
             return;
         };
@@ -88,7 +96,10 @@ impl Restarts {
             trace.violate(Rule::RestartsAsAsked, detail);
         }
 
-        // A global service gets its task at once on a node that was paused during the exit.
+        // The new task must wait for the restart delay, unless it fills a vacant slot. A global
+        // slot falls vacant if its node takes no tasks at the time of the exit, as during a pause,
+        // and is filled at once when the node does again. The oracle has the time of a node's last
+        // change but not its kind, so any change since the exit counts.
         if task.slot == 0 && facts.node_changed_at.get(&task.node_id) > Some(&last_exit) {
             return;
         }

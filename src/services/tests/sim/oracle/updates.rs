@@ -209,7 +209,12 @@ impl Update {
             )
         };
 
-        // The retry of a slot whose first task was rejected does not wait for a turn.
+        // A slot must wait while as many others are busy as the parallelism allows, where 0 means
+        // no limit.
+        //
+        // A slot that already has several new tasks is exempt. Its earlier ones have ended without
+        // starting, as when a node rejects them. Their retry is a restart, which does not ask the
+        // update for another turn.
         let busy = self
             .begun
             .iter()
@@ -219,13 +224,16 @@ impl Update {
             violate(Rule::KeepsPace, "before its turn");
         }
 
-        // The slot follows the order of the update.
+        // The slot follows the order of the update. Stop-first may stand in for start-first if the
+        // two tasks cannot run together, but never the other way round.
         let is_excused = order == UpdateOrder::StopFirst && self.cannot_start_first(task, facts);
         if order != self.config.order() && !is_excused {
             violate(Rule::KeepsPace, &format!("with {order:?}"));
         }
 
-        // A pause keeps only further slots from beginning, so a task from before it may go on.
+        // Too many failures pause the update or roll it back. That only keeps further slots from
+        // getting a task, so a slot that already had one may go on. A task that the leader had
+        // decided on before the failure may be committed just after it.
         if let (Some(first), Some(at)) = (new_tasks.first(), self.must_stop_at(facts, hosts))
             && facts.life(first).created_at > at + COMMIT_TIME_MAX
         {
