@@ -298,84 +298,91 @@ async fn large_snapshot_at_a_low_raft_index_is_installed() {
     assert!(check_store(&installed).unwrap().is_clean());
 }
 
-#[tokio::test]
-async fn online_install_replaces_the_state_and_ends_subscriptions() {
-    let named_config = |id: &str, name: &str| Config {
+/// Builds a config without data.
+fn named_config(id: &str, name: &str) -> Config {
+    Config {
         id: id.into(),
         spec: Some(ConfigSpec {
             annotations: Some(Annotations {
-                name: format!("name-of-{name}"),
+                name: name.into(),
                 ..Default::default()
             }),
             ..Default::default()
         }),
         ..Default::default()
-    };
+    }
+}
 
-    // Applies a log entry that creates these configs.
-    let create = |store: &Store, index, objects: Vec<Config>| {
-        let payloads: Vec<Bytes> = objects.iter().map(|o| o.encode_to_vec().into()).collect();
-        let changes = payloads.iter().map(|p| (Action::Create, Table::Config, p));
-        let entry = CommittedEntry {
-            index,
-            term: 1,
-            payload: Payload::Request(proposal::encode(0, 0, changes).into()),
-        };
-        store.apply(vec![entry]).unwrap();
-        assert_eq!(store.discarded_indexes().unwrap().len(), 0);
+/// Applies a log entry at `index` that creates these configs, and checks that it was valid.
+fn apply_configs(store: &Store, index: u64, configs: &[Config]) {
+    let payloads: Vec<Bytes> = configs.iter().map(|c| c.encode_to_vec().into()).collect();
+    let changes = payloads.iter().map(|p| (Action::Create, Table::Config, p));
+    let entry = CommittedEntry {
+        index,
+        term: 1,
+        payload: Payload::Request(proposal::encode(0, 0, changes).into()),
     };
+    store.apply(vec![entry]).unwrap();
+    assert_eq!(store.discarded_indexes().unwrap().len(), 0);
+}
 
-    // The receiver has four configs, of which the snapshot keeps one and changes another.
+/// A snapshot is installed into a store that is in use. An open view keeps reading the old state,
+/// and a subscriber gets an error, because the snapshot has no events for the changes in it.
+#[tokio::test]
+async fn online_install_replaces_the_state_and_ends_subscriptions() {
+    // The receiver has four configs, of which the snapshot keeps one and renames another.
     let (_dir, state_dir) = empty_member();
     let stores = open_stores(&state_dir);
     let old_db_path = stores.db.path().to_owned();
     let store = Store::open(stores.db).unwrap();
-    let old = ["same", "other", "gone", "also-gone"];
-    let old = old.map(|id| named_config(id, id)).to_vec();
-    create(&store, 5, old);
+    let old = ["same", "other", "gone", "also-gone"].map(|id| named_config(id, id));
+    apply_configs(&store, 5, &old);
 
-    // The sender has three. The name of a config that it lacks now belongs to a new one.
+    // The sender has three configs. The name "gone" now belongs to the config with the ID "new".
     let source = TestStore::new();
-    let new = vec![
+    let new = [
         named_config("same", "same"),
         named_config("other", "changed"),
         named_config("new", "gone"),
     ];
-    create(&source, 5, new);
+    apply_configs(&source, 5, &new);
     let membership = apply_membership(&source);
 
-    // Transfer the snapshot, which has the index 1000 and the term 3.
+    // Transfer the sender's snapshot, which ends at that membership entry.
+    let (snapshot_index, snapshot_term) = (1000, 3);
+    let outgoing = OutgoingSnapshot::from_store(&source).unwrap();
     let incoming = Incoming::new(state_dir.clone(), store.clone());
-    let spool = |outgoing: &OutgoingSnapshot| {
-        let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-        let pushed = outgoing.write(|chunk| spool.push(&chunk).is_ok());
-        assert!(pushed.unwrap());
-        spool.finish().unwrap();
-    };
-    spool(&OutgoingSnapshot::from_store(&source).unwrap());
-    assert!(incoming.accept(1000, 3).unwrap());
+    let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
+    assert!(outgoing.write(|chunk| spool.push(&chunk).is_ok()).unwrap());
+    spool.finish().unwrap();
+    assert!(incoming.accept(snapshot_index, snapshot_term).unwrap());
 
-    // An interrupted install can be repeated, even while a view is open.
+    // Subscribe, and interrupt the first attempt to install the snapshot.
     let mut events = store.watch(&[Interest::Table(Table::Config)]);
-    // The closure is `should_continue`.
-    let interrupted = incoming.install(&|| false);
+    let should_continue = || false;
+    let interrupted = incoming.install(&should_continue);
     assert!(matches!(interrupted, Err(SnapshotError::Interrupted)));
+
+    // The second attempt succeeds while a view is open. That view still reads the old database.
     store.view(|before| {
         assert_eq!(incoming.install(&|| true).unwrap(), Some(membership));
-        // The existing view still reads the old database.
         let gone = before.get::<Config>("gone").unwrap();
         assert_eq!(gone.unwrap().id, "gone");
         assert!(old_db_path.exists());
     });
 
-    // Subscribers learn of the gap, and new views see only the snapshot's objects.
+    // The subscriber learns that it has missed the changes up to the snapshot's index.
     let error = events.try_recv().unwrap_err();
-    assert_eq!(error, RecvError::Lagged(Gap::Snapshot(1000)));
-    let named = store.view(|tx| tx.find::<Config>(By::Name("name-of-gone".into())));
+    assert_eq!(error, RecvError::Lagged(Gap::Snapshot(snapshot_index)));
+
+    // New views see only the snapshot's objects.
+    let named = store.view(|tx| tx.find::<Config>(By::Name("gone".into())));
     assert_eq!(named.unwrap()[0].id, "new");
-    assert_eq!(store.applied(), 1000);
-    assert_eq!(store.len(Table::Config), 3);
+    assert_eq!(store.applied(), snapshot_index);
+    assert_eq!(store.len(Table::Config), new.len() as u64);
     assert!(check_store(&store).unwrap().is_clean());
+
+    // With its last view closed, the old database is deleted.
     assert!(!old_db_path.exists(), "the old database should be removed");
     store.finish_install().unwrap();
 }

@@ -68,45 +68,51 @@ async fn status_change_writes_less_than_one_kib() {
     );
 }
 
+/// Builds a service, network, secret and task that have index entries for `name`. The IDs of the
+/// first three are `number` with the prefix `s`, `n` and `x`.
+fn indexed_objects(number: u64, name: &str) -> (Service, Network, Secret, Task) {
+    let mut service = service(&format!("s{number}"), name);
+    let spec = service.spec.get_or_insert_default();
+    spec.annotations.get_or_insert_default().indices = vec![IndexEntry {
+        key: "team".into(),
+        val: name.into(),
+    }];
+    let network = Network {
+        id: format!("n{number}"),
+        spec: Some(NetworkSpec {
+            annotations: annotations(name),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let secret = Secret {
+        id: format!("x{number}"),
+        spec: Some(SecretSpec {
+            annotations: annotations(name),
+            data: vec![1; 500],
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let mut task = typical_task(number);
+    task.service_id = service.id.clone();
+    task.service_annotations = annotations(name);
+    (service, network, secret, task)
+}
+
 /// Deleted objects leave no row, index entry or cache entry.
 #[tokio::test]
 async fn deleted_objects_use_no_space() {
+    const PER_KIND: u64 = 20;
     let store = TestStore::new();
     for cycle in 0..5 {
         // Create objects of four kinds. Each cycle gives the same IDs other names.
         let mut batch = store.batch();
-        for number in 0..20 {
-            let id = format!("s{number}");
+        for number in 0..PER_KIND {
             let name = format!("service-{cycle}-{number}");
-            let mut indexed_service = service(&id, &name);
-            let spec = indexed_service.spec.get_or_insert_default();
-            let service_annotations = spec.annotations.get_or_insert_default();
-            service_annotations.indices = vec![IndexEntry {
-                key: "team".into(),
-                val: name.clone(),
-            }];
-            let network = Network {
-                id: format!("n{number}"),
-                spec: Some(NetworkSpec {
-                    annotations: annotations(&name),
-                    ..Default::default()
-                }),
-                ..Default::default()
-            };
-            let secret = Secret {
-                id: format!("x{number}"),
-                spec: Some(SecretSpec {
-                    annotations: annotations(&name),
-                    data: vec![1; 500],
-                    ..Default::default()
-                }),
-                ..Default::default()
-            };
-            let mut task = typical_task(number);
-            task.service_id = id;
-            task.service_annotations = annotations(&name);
+            let (service, network, secret, task) = indexed_objects(number, &name);
             let created = batch.update::<_, StoreError>(|tx| {
-                tx.create(indexed_service)?;
+                tx.create(service)?;
                 tx.create(network)?;
                 tx.create(secret)?;
                 tx.create(task).map(drop)
@@ -115,13 +121,13 @@ async fn deleted_objects_use_no_space() {
         }
         batch.commit().await.unwrap();
 
-        // Most of the 80 objects are cached, so the check for an empty cache below is meaningful.
+        // At least three quarters are cached, so the check for an empty cache below is meaningful.
         let (cached_count, _) = store.cached_objects();
-        assert!(cached_count >= 60);
+        assert!(cached_count as u64 >= 3 * PER_KIND);
 
         // Delete them all.
         let removed = store.update::<_, StoreError>(|tx| {
-            for number in 0..20 {
+            for number in 0..PER_KIND {
                 tx.delete::<Service>(&format!("s{number}"))?;
                 tx.delete::<Network>(&format!("n{number}"))?;
                 tx.delete::<Secret>(&format!("x{number}"))?;
@@ -131,13 +137,15 @@ async fn deleted_objects_use_no_space() {
         });
         removed.await.unwrap();
 
-        // Nothing is left in the counts, the cache or any column family.
+        // The tables, the cache and the name index are empty.
         assert!(Table::ALL.into_iter().all(|table| store.len(table) == 0));
         let (cached_count, cached_bytes) = store.cached_objects();
         assert_eq!(cached_count, 0);
         assert_eq!(cached_bytes, 0);
         let prefix = By::NamePrefix(String::new());
         assert_eq!(store.view(|tx| tx.count::<Service>(prefix)).unwrap(), 0);
+
+        // No row is left in the column families of the objects, or in those of their indexes.
         let view = store.db().view();
         for family in [
             ColumnFamily::Obj,

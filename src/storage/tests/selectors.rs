@@ -182,65 +182,69 @@ async fn runtime_selector_ignores_case() {
 mod counted {
     use super::*;
 
+    /// The selectors find exactly the matching tasks, also after a restart and an update.
     #[tokio::test]
     async fn selectors_are_correct_with_many_tasks() {
         const PER_NODE: u64 = 100;
-        let total = scaled(50_000).max(1000) as u64 / PER_NODE * PER_NODE;
-        let store = TestStore::new();
+        const SERVICES: u64 = 7;
+        let nodes = scaled(50_000).max(1000) as u64 / PER_NODE;
+        let total = nodes * PER_NODE;
+
+        // A task's number is its ID and slot, and decides its node, service and state. Every fifth
+        // task has failed.
+        let id = |number: u64| format!("{number:06}");
+        let node = |number: u64| format!("node{}", number / PER_NODE);
+        let service = |number: u64| format!("svc{}", number % SERVICES);
         let state = |number: u64| match number % 5 {
             0 => TaskState::Failed,
             _ => TaskState::Running,
         };
 
-        // A task's number decides its node, service and state.
+        // Create the tasks, and restart the store.
+        let store = TestStore::new();
         let mut batch = store.batch();
         for number in 0..total {
             let object = Task {
-                node_id: format!("node{}", number / PER_NODE),
+                node_id: node(number),
                 status: Some(TaskStatus {
                     state: state(number) as i32,
                     ..Default::default()
                 }),
                 desired_state: TaskState::Running as i32,
-                ..task(
-                    &format!("{number:06}"),
-                    &format!("svc{}", number % 7),
-                    number,
-                )
+                ..task(&id(number), &service(number), number)
             };
             let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
             created.unwrap();
         }
         batch.commit().await.unwrap();
-
-        // After a restart, each index returns exactly the tasks with the matching numbers.
         let store = store.reopen();
-        let expected = |predicate: &dyn Fn(u64) -> bool| -> Vec<String> {
-            let numbers = (0..total).filter(|number| predicate(*number));
-            numbers.map(|number| format!("{number:06}")).collect()
+
+        // The selectors by node, service and state agree with a filter over all task numbers.
+        let find = |by: By| ids::<Task>(&store, by);
+        let matching = |predicate: &dyn Fn(u64) -> bool| -> Vec<String> {
+            (0..total).filter(|n| predicate(*n)).map(id).collect()
         };
-        let by_node = ids::<Task>(&store, By::NodeId("node3".into()));
-        assert_eq!(by_node, expected(&|number| number / PER_NODE == 3));
-        let by_service = ids::<Task>(&store, By::ServiceId("svc5".into()));
-        assert_eq!(by_service, expected(&|number| number % 7 == 5));
-        let failed = ids::<Task>(&store, By::TaskState(TaskState::Failed));
-        assert_eq!(
-            failed,
-            expected(&|number| state(number) == TaskState::Failed)
-        );
+        let on_node = find(By::NodeId("node3".into()));
+        assert_eq!(on_node, matching(&|n| node(n) == "node3"));
+        let of_service = find(By::ServiceId("svc5".into()));
+        assert_eq!(of_service, matching(&|n| service(n) == "svc5"));
+        let failed = find(By::TaskState(TaskState::Failed));
+        assert_eq!(failed, matching(&|n| state(n) == TaskState::Failed));
+
+        // All tasks have the same desired state, and a slot has a single task.
         let desired = By::DesiredState(TaskState::Running);
         let count = store.view(|tx| tx.count::<Task>(desired)).unwrap();
         assert_eq!(count as u64, total);
-        // Task 11 belongs to service 11 % 7 = 4.
         let slot = By::Slot {
-            service_id: "svc4".into(),
+            service_id: service(11),
             slot: 11,
         };
-        assert_eq!(ids::<Task>(&store, slot), ["000011"]);
+        assert_eq!(find(slot), [id(11)]);
 
-        // Move one task to another node.
+        // When a task of "node3" moves to another node, its entry in the index moves with it.
+        let moved_id = on_node[0].as_str();
         let moved = store.update::<_, StoreError>(|tx| {
-            let old = tx.get::<Task>("000300")?.ok_or(StoreError::NotExist)?;
+            let old = tx.get::<Task>(moved_id)?.ok_or(StoreError::NotExist)?;
             let node_id = "elsewhere".to_owned();
             tx.update(Task {
                 node_id,
@@ -248,14 +252,8 @@ mod counted {
             })
         });
         moved.await.unwrap();
-        assert_eq!(
-            ids::<Task>(&store, By::NodeId("node3".into())).len() as u64,
-            PER_NODE - 1
-        );
-        assert_eq!(
-            ids::<Task>(&store, By::NodeId("elsewhere".into())),
-            ["000300"]
-        );
+        assert_eq!(find(By::NodeId("node3".into())), on_node[1..]);
+        assert_eq!(find(By::NodeId("elsewhere".into())), [moved_id]);
         assert!(store.check().unwrap().is_clean());
     }
 }

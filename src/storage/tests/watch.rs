@@ -207,19 +207,22 @@ async fn only_the_slow_subscriber_lags() {
 mod counted {
     use super::*;
 
+    /// `view_and_watch` is atomic: even under concurrent writes, every change is either in the view
+    /// or in the events that follow it, and never in both.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn view_plus_events_equals_final_state() {
+        const TASKS: u64 = 97;
+        const SUBSCRIBERS_MAX: usize = 50;
         let store = TestStore::new();
         let transactions = scaled(10_000) as u64;
 
-        // A writer keeps changing tasks.
+        // A writer cycles through the tasks. It creates a task that is missing, and otherwise
+        // updates it, or deletes it in every fifth transaction.
         let writer = tokio::spawn({
             let store = store.store();
             async move {
                 for number in 0..transactions {
-                    // Cycle through 97 tasks, so that each is created, updated and deleted
-                    // repeatedly.
-                    let id = format!("{:03}", number % 97);
+                    let id = format!("{:03}", number % TASKS);
                     let changed = store.update::<_, StoreError>(|tx| {
                         match (tx.get::<Task>(&id)?, number % 5) {
                             (None, _) => tx.create(task(&id, "s", number)).map(drop),
@@ -239,15 +242,18 @@ mod counted {
             }
         });
 
-        // Subscribe at various points while the writer runs.
+        // Subscribe at various points while the writer runs. Each subscriber starts with the index
+        // and the tasks of its view.
         let mut subscribers = Vec::new();
-        while !writer.is_finished() && subscribers.len() < 50 {
+        while !writer.is_finished() && subscribers.len() < SUBSCRIBERS_MAX {
             let (state, events) = store.view_and_watch(&[Interest::Table(Table::Task)], |tx| {
                 let tasks = tx.find::<Task>(By::All).unwrap().into_iter();
                 let tasks: BTreeMap<_, _> = tasks.map(|task| (task.id.clone(), task)).collect();
                 (tx.applied(), tasks)
             });
             subscribers.push((state, events));
+
+            // Let the writer advance before the next subscription.
             for _ in 0..20 {
                 tokio::task::yield_now().await;
             }
@@ -263,10 +269,15 @@ mod counted {
 
         // Each subscriber reaches the final state by applying its events to its own view.
         for ((view_index, mut state), mut events) in subscribers {
-            let mut last = view_index;
+            let mut last_index = view_index;
             while let Some(batch) = events.try_recv().unwrap() {
-                assert!(batch.index > last, "{} after {last}", batch.index);
-                last = batch.index;
+                // No batch repeats a change that the subscriber has already seen.
+                assert!(
+                    batch.index > last_index,
+                    "{} after {last_index}",
+                    batch.index
+                );
+                last_index = batch.index;
                 for change in &batch.changes {
                     let AnyObject::Task(task) = &change.object else {
                         panic!("expected a task change");
@@ -275,6 +286,9 @@ mod counted {
                         Action::Remove => state.remove(&task.id),
                         _ => state.insert(task.id.clone(), task.clone()),
                     };
+
+                    // Only a creation concerns an unknown task, and an update carries the version
+                    // that the subscriber had.
                     assert_eq!(before.is_some(), change.action != Action::Create);
                     if change.action == Action::Update {
                         assert_eq!(change.old::<Task>(), before.as_ref());

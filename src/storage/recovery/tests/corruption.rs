@@ -252,11 +252,15 @@ mod counted {
         );
     }
 
+    /// Damages each file of the raft directory in turn. The member must either start with all its
+    /// data, or refuse to start with an error that names a path in that directory.
     #[test]
     fn missing_truncated_or_foreign_file_never_loses_data_silently() {
-        // Prepare the directory of a crashed member, and another member's as a source of files.
+        // Prepare the directory of a crashed member.
         let template = TempDir::new().unwrap();
-        let last = create_crash_image(template.path());
+        let last_index = create_crash_image(template.path());
+
+        // A second member, with a shorter log of 140 entries, supplies the foreign files.
         let foreign = TempDir::new().unwrap();
         let mut stores = create_member(foreign.path(), 140);
         stores.db.flush().unwrap();
@@ -276,8 +280,8 @@ mod counted {
                 Ok(stores) => {
                     check_rows(&stores);
                     assert!(stores.log.identity() == Some(&identity()), "{case}");
-                    assert_eq!(stores.log.last_index(), last, "{case}");
-                    check_log(&stores, last);
+                    assert_eq!(stores.log.last_index(), last_index, "{case}");
+                    check_log(&stores, last_index);
                     true
                 }
                 Err(error) => {
@@ -302,16 +306,19 @@ mod counted {
         let mut random = StdRng::seed_from_u64(SEED);
         let (mut opened, mut refused) = (0, 0);
         let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
-        let cuts = scaled(50);
+        let cuts_per_file = scaled(50);
 
-        // Delete each file, cut it at random lengths, and replace it with the other member's.
         for (path, content) in files_below(&template.path().join("raft")) {
             let file = path.strip_prefix(template.path()).unwrap();
             let name = file.display();
+
+            // Delete the file.
             count(opens_after(&format!("{name} is missing"), &|copy| {
                 fs::remove_file(copy.join(file)).unwrap();
             }));
-            for _ in 0..cuts.min(content.len()) {
+
+            // Truncate the file to random lengths.
+            for _ in 0..cuts_per_file.min(content.len()) {
                 let keep = random.random_range(0..content.len());
                 let case = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
                 count(opens_after(&case, &|copy| {
@@ -319,14 +326,14 @@ mod counted {
                     cut.unwrap().set_len(keep as u64).unwrap();
                 }));
             }
+
+            // Replace the file with the second member's file of the same name, if there is one.
             let other = foreign.path().join(file);
             if other.is_file() {
-                count(opens_after(
-                    &format!("{name} of another directory"),
-                    &|copy| {
-                        fs::copy(&other, copy.join(file)).unwrap();
-                    },
-                ));
+                let case = format!("{name} of another directory");
+                count(opens_after(&case, &|copy| {
+                    fs::copy(&other, copy.join(file)).unwrap();
+                }));
             }
         }
 

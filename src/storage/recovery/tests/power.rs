@@ -108,33 +108,42 @@ mod counted {
     /// find all acknowledged entries and no gap between the database and the raft log.
     #[test]
     fn power_loss_never_requires_repair() {
-        let temp = TempDir::new().unwrap();
-        let mut stores = create_member(temp.path(), 20);
-        let mut random = StdRng::seed_from_u64(500);
-        let mut last = 20;
-        let mut synced_wal = (PathBuf::new(), 0);
+        const SEED: u64 = 500;
+        const RETAINED_ENTRIES: u64 = 10;
+        let mut random = StdRng::seed_from_u64(SEED);
         let (mut torn, mut replayed) = (0, 0);
 
+        // One member runs through all rounds. `last` is its last acknowledged entry, and
+        // `synced_wal` has the name and length of RocksDB's WAL file when it was last synced.
+        let temp = TempDir::new().unwrap();
+        let mut last = 20;
+        let mut stores = create_member(temp.path(), last);
+        let mut synced_wal = (PathBuf::new(), 0);
+
         for round in 0..scaled(500) as u64 {
-            // Write some entries, and perhaps do one kind of maintenance.
+            // Write and acknowledge some entries.
             for _ in 0..random.random_range(1..50) {
                 last += 1;
                 append(&mut stores, last);
                 apply(&stores, last);
             }
+
+            // Then flush the database, compact the raft log, record the log's durable end, or do
+            // none of these.
             match random.random_range(0..4) {
                 0 => stores.db.flush().unwrap(),
                 1 => {
                     assert_syncs(&[WAL], || stores.db.sync_wal()).unwrap();
                     synced_wal = newest_wal(temp.path());
-                    stores.log.compact(last - 10).unwrap();
+                    stores.log.compact(last - RETAINED_ENTRIES).unwrap();
                     stores.log.purge().unwrap();
                 }
                 2 => stores.log.update_watermark().unwrap(),
                 _ => {}
             }
 
-            // The copy is the disk at the power loss, when this entry is still unacknowledged.
+            // Simulate a power loss by copying the directory while one more entry is being written.
+            // The original member goes on and applies that entry.
             append(&mut stores, last + 1);
             let location = scan::locate(stores.log.dir(), last + 1).unwrap();
             let copy = TempDir::new().unwrap();
@@ -147,16 +156,13 @@ mod counted {
             set_len(&copy.path().join(file), location.offset + written);
 
             // Also drop a random amount of the unsynced tail of RocksDB's WAL.
-            let (name, bytes) = newest_wal(copy.path());
-            let synced_bytes = if name == synced_wal.0 {
-                synced_wal.1
-            } else {
-                0
+            let (wal, wal_bytes) = newest_wal(copy.path());
+            let synced_bytes = match &synced_wal {
+                (name, bytes) if *name == wal => *bytes,
+                _ => 0,
             };
-            set_len(
-                &copy.path().join(name),
-                random.random_range(synced_bytes..=bytes),
-            );
+            let kept_bytes = random.random_range(synced_bytes..=wal_bytes);
+            set_len(&copy.path().join(wal), kept_bytes);
 
             // The copy opens with every acknowledged entry, with or without the torn one.
             let mut recovered = open(copy.path(), &options())
@@ -171,7 +177,7 @@ mod counted {
             check_rows(&recovered);
             check_log(&recovered, recovered_last);
 
-            // Normal operation resumes.
+            // The recovered member can apply the rest of its log, and append to it.
             for index in recovered.applied.index + 1..=recovered_last {
                 apply(&recovered, index);
             }
