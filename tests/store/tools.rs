@@ -382,8 +382,11 @@ fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
     ring
 }
 
+/// `swarm-db diff` compares two state directories object by object. It hides the data of secrets
+/// unless asked, and only reads the directories.
 #[test]
 fn diff_lists_changed_objects() {
+    // A manager has five services, numbered 2 to 6, and a secret with the value "needle-one".
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     let ring = create_manager_with_secret(&first, None);
@@ -399,28 +402,19 @@ fn diff_lists_changed_objects() {
     let mut changed = service(3);
     changed.spec.get_or_insert_default().mode =
         Some(Mode::Replicated(ReplicatedService { replicas: 5 }));
-    append_request(
-        &second,
-        &ring,
-        InternalRaftRequest {
-            id: 2,
-            action: vec![
-                action(StoreActionKind::StoreActionUpdate, Target::Service(changed)),
-                action(
-                    StoreActionKind::StoreActionUpdate,
-                    Target::Secret(secret("needle-two")),
-                ),
-                action(
-                    StoreActionKind::StoreActionRemove,
-                    Target::Service(service(4)),
-                ),
-                action(
-                    StoreActionKind::StoreActionCreate,
-                    Target::Service(service(1000)),
-                ),
-            ],
-        },
-    );
+    let update = StoreActionKind::StoreActionUpdate;
+    let remove = StoreActionKind::StoreActionRemove;
+    let create = StoreActionKind::StoreActionCreate;
+    let request = InternalRaftRequest {
+        id: 2,
+        action: vec![
+            action(update, Target::Service(changed)),
+            action(update, Target::Secret(secret("needle-two"))),
+            action(remove, Target::Service(service(4))),
+            action(create, Target::Service(service(1000))),
+        ],
+    };
+    append_request(&second, &ring, request);
 
     // The text lists each difference, and then the totals.
     let output = swarm_db(&["diff", a, b]);
@@ -447,11 +441,13 @@ fn diff_lists_changed_objects() {
         assert!(lines.contains(&expected), "{expected} in\n{text}");
     }
 
-    // JSON has the values too, but a secret's data only on request.
+    // The JSON report has the same four differences.
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
     assert_eq!(output.status.code(), Some(EXIT_DIFFERENT));
     let report: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
     assert_eq!(report["differences"].as_array().map(Vec::len), Some(4));
+
+    // It shows the changed values too, but the data of a secret only with `--show-secrets`.
     let text = stdout(&output);
     assert!(
         !text.contains("needle-one") && text.contains("<hidden>"),
@@ -471,9 +467,13 @@ fn diff_lists_changed_objects() {
     assert!(first_only(&read_files(temp.path())) == first_only(&before));
 }
 
+/// The output of `swarm-db` describes objects in an operator's terms: by hostname, image, task
+/// error and time, and not only by ID.
 #[test]
 fn output_names_hosts_images_errors_and_times() {
     const WRITTEN: &str = "2027-01-15T08:00:00Z";
+    const WRITTEN_UNIX_SECS: i64 = 1_800_000_000;
+
     // `old` stays as it is, so that `diff` has something to compare with.
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let [old, new, backups] = ["old", "new", "backups"].map(|name| temp.path().join(name));
@@ -482,11 +482,8 @@ fn output_names_hosts_images_errors_and_times() {
 
     // Give a service an image, a scale and the time `WRITTEN`.
     let mut web = service(3);
-    web.meta
-        .get_or_insert_with(Meta::default)
-        .updated_at
-        .get_or_insert_default()
-        .seconds = 1_800_000_000;
+    let meta = web.meta.get_or_insert_with(Meta::default);
+    meta.updated_at.get_or_insert_default().seconds = WRITTEN_UNIX_SECS;
     let spec = web.spec.get_or_insert_default();
     spec.mode = Some(Mode::Replicated(ReplicatedService { replicas: 2 }));
     let container = ContainerSpec {
@@ -499,7 +496,7 @@ fn output_names_hosts_images_errors_and_times() {
         Target::Service(web),
     )];
 
-    // Each node has a pending task. Two of the nodes have the same hostname.
+    // Add three nodes, each with a pending task. Two of the nodes have the same hostname.
     for (id, hostname) in [("node1", "alpha"), ("node2", "beta"), ("node3", "beta")] {
         let mut node = Node {
             id: id.into(),
@@ -527,7 +524,8 @@ fn output_names_hosts_images_errors_and_times() {
         },
     );
 
-    // The commands show hostnames, and add the ID only where a hostname is ambiguous.
+    // `inspect` names the host and the time of the last write. It also describes the raft member
+    // (ID 0xabc), the service with its image but not the digest, and the task's error.
     let text = |arguments: &[&str]| single_spaced_lines(&stdout(&swarm_db(arguments))).join("\n");
     let dir = path_text(&new);
     let opening = "Cluster cluster1\nHost alpha, node node1\n";
@@ -539,7 +537,11 @@ fn output_names_hosts_images_errors_and_times() {
     assert_contains(&report, "abc alpha 127.0.0.1:2377 voter");
     assert_contains(&report, "replicated 2, nginx:1.27 ");
     assert_contains(&report, "on alpha: insufficient resources");
+
+    // `ls` adds a node's ID where its hostname is ambiguous.
     assert_contains(&text(&["ls", dir, "task"]), "on beta (node3):");
+
+    // `log` gives an entry's time and the names of its objects, and `diff` the changed fields.
     assert_contains(
         &text(&["log", dir]),
         &format!("{WRITTEN} update service needle-service-3, create node alpha"),
@@ -549,7 +551,7 @@ fn output_names_hosts_images_errors_and_times() {
         "spec.replicated, spec.task, meta.updatedAt",
     );
 
-    // The report on a backup gives the time of the backup instead.
+    // The report on a backup gives the time of the backup instead. "20" is the start of its year.
     let backup = text(&["backup", dir, path_text(&backups)]);
     let report = text(&["inspect", &backup]);
     assert!(

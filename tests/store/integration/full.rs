@@ -118,17 +118,18 @@ fn child_that_fills_the_disk(disk: &Path) {
 #[test]
 #[ignore = "needs root: make test-integration"]
 fn key_rotation_resumes_after_full_disk() {
+    const CONFIGS: u64 = 200;
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "512m") else {
         return;
     };
 
-    // Store 200 configs on the small disk.
+    // Store the configs on the small disk.
     let path = temp.path().join("state");
     let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     let mut member = open_member(&path, &ring);
     member.create_service();
-    for _ in 0..200 {
+    for _ in 0..CONFIGS {
         write(&mut member).expect("a write");
     }
     drop(member);
@@ -141,6 +142,7 @@ fn key_rotation_resumes_after_full_disk() {
         Phase::Merging,
         Phase::Finishing,
     ] {
+        // Open the stores with their current data key.
         let keys = key_file(&StateDir::open(&path).expect("the directory"));
         let old_key = current_key(&keys);
         let Member { stores, store, .. } =
@@ -175,7 +177,9 @@ fn key_rotation_resumes_after_full_disk() {
                 std::thread::yield_now();
             }
         }
-        assert_eq!(store.len(Table::Config), 200, "{phase:?}");
+
+        // No config is lost, and the old key can no longer open the stores.
+        assert_eq!(store.len(Table::Config), CONFIGS, "{phase:?}");
         drop((log, store, stores.db));
         assert_rotated(&path, &old_key);
     }
