@@ -112,10 +112,12 @@ pub fn wait_no_findings(node: &Swarmd) {
     });
 }
 
+/// In a cluster of two managers, losing either costs the quorum. Doctor must still answer and name
+/// the cause, and the commands that it suggests must clear its findings.
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
-    // Two healthy managers have no findings. Losing either costs the quorum.
+    // Two healthy managers have no findings.
     let mut nodes = vec![start(&[])];
     nodes.push(prepare_joiner(&nodes[0]));
     nodes[1].start_and_wait_ready();
@@ -127,21 +129,15 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     // After a cold start, the first manager names the one that it waits for.
     kill_together(&mut nodes);
     nodes[0].spawn();
-    let findings = wait_findings(
-        &nodes[0],
-        EXIT_CRITICAL,
-        &["quorum_lost", "manager_unreachable"],
-    );
-    assert!(
-        findings[1]["message"]
-            .to_string()
-            .contains(&nodes[1].remote()),
-        "{findings:?}"
-    );
+    let no_quorum = ["quorum_lost", "manager_unreachable"];
+    let findings = wait_findings(&nodes[0], EXIT_CRITICAL, &no_quorum);
+    let unreachable = findings[1]["message"].to_string();
+    assert!(unreachable.contains(&nodes[1].remote()), "{findings:?}");
     nodes[1].spawn();
     nodes.iter().for_each(wait_no_findings);
 
-    // A locked manager says so, and reports no objects.
+    // With autolock, the second manager is locked after a restart. It says so, and its metrics
+    // count no objects.
     let key = enable_autolock(&nodes);
     nodes[1].kill();
     nodes[1].spawn();
@@ -154,19 +150,20 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     assert!(gauges.all(|line| line.ends_with(" 0")), "{metrics}");
     let unlock = commands(&locked, "manager_locked").remove(0);
 
-    // Until its next probe, the first manager knows only that the second is unreachable.
+    // The first manager suggests the same unlock command once it has probed the second. Until then
+    // it knows only that the second is unreachable.
     wait_for("doctor knows that the peer is locked", TIMEOUT, || {
-        let checks = ["quorum_lost", "manager_unreachable"];
-        let findings = wait_findings(&nodes[0], EXIT_CRITICAL, &checks);
+        let findings = wait_findings(&nodes[0], EXIT_CRITICAL, &no_quorum);
         let remedies = commands(&findings, "manager_unreachable");
         (remedies == [&*unlock])
             .then_some(())
             .ok_or(format!("{remedies:?}"))
     });
-    // One manager is reachable and two are needed.
+
+    // One manager is reachable and two are needed, so the margin is -1.
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
-    // Doctor's command unlocks it, which clears the findings.
+    // Doctor's command unlocks the second manager, which clears the findings.
     let [_, key_file] = write_unlock_key(&nodes[1], &key);
     let unlock = format!("{unlock} <{key_file}");
     run(&nodes[1], &unlock);
@@ -174,12 +171,9 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
 
     // Without a quorum, the 90-day certificate cannot be renewed.
     nodes[1].kill();
-    wait_findings(
-        &nodes[0],
-        EXIT_CRITICAL,
-        &["quorum_lost", "manager_unreachable"],
-    );
-    // With five days left, doctor reports it.
+    wait_findings(&nodes[0], EXIT_CRITICAL, &no_quorum);
+
+    // After 85 days, doctor reports that the certificate is about to expire.
     nodes.iter().for_each(|node| node.set_clock(85 * DAY_SECS));
     let findings = wait_findings(
         &nodes[0],

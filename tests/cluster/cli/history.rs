@@ -29,6 +29,8 @@ fn shell(node: &Swarmd) -> impl Fn(&str) -> Result<String, String> + use<> {
     }
 }
 
+/// `swarmctl history restore` undoes updates from the cluster's own history, and a removal from a
+/// backup. The history keeps a removed secret's value, but only `--show-secrets` prints it.
 #[test]
 fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() {
     let mut node = Swarmd::start(&["--executor=sim"]);
@@ -46,7 +48,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         ctl service scale -d web=3"
     ));
 
-    // The diff has both changes, in four lines. The variable is an added item of a YAML list.
+    // The diff has a removed and an added line for each of the two changes, below its two header
+    // lines. The variable is an item of a YAML list, hence the `-` after the `+`.
     let diff = sh("ctl history diff web --from $(cat between)");
     let changed = diff
         .lines()
@@ -56,16 +59,19 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     assert_eq!(changed.len(), 4, "{diff}");
     assert!(changed.contains(&"+-A=second".to_owned()), "{diff}");
 
-    // A restore to that time is recorded as one more update.
+    // A restore to the noted time brings back the first value of the variable.
     sh("ctl history restore --stack shop --at $(cat between)");
     let spec = sh("ctl service inspect web --format '{{.Spec.TaskTemplate.ContainerSpec.Env}}'");
     assert_contains(&spec, "A=first");
+
+    // The history lists the restore as one more update, and says who created the service.
     let changes = node.ctl_json(&["history", "service/web"]);
     let rows = changes.as_array().unwrap();
     let verbs = Vec::from_iter(rows.iter().map(|row| row["verb"].clone()));
     assert_eq!(verbs, ["create", "update", "scale", "update"]);
-    assert_eq!(rows[0]["actor"]["user"], sh("id -un"));
-    assert_eq!(rows[0]["actor"]["listener"], "control");
+    let creator = &rows[0]["actor"];
+    assert_eq!(creator["user"], sh("id -un"));
+    assert_eq!(creator["listener"], "control");
 
     // Remove the stack between two backups, of which the first is encrypted. A second removal is
     // refused.
@@ -102,7 +108,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         done");
     for decoded in [
         "data/secret/key@",
-        "12 bytes retained",
+        "12 bytes retained", // The length of `VALUE`.
         "replicas 1 to 3",
         "\"A=<hidden>\"",
         "\"data\": \"<hidden>\"",
@@ -113,7 +119,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         assert!(!records.contains(secret), "{records}");
     }
 
-    // After a purge, the history can no longer restore the stack.
+    // A purge deletes the secret's data, which has an ID under `history/d/`. The history can then
+    // no longer restore the stack.
     sh("ctl history purge key; ctl backup create --dir $PWD/purged");
     assert!(!sh("db ls purged/backup-* resource").contains("history/d/"));
     let purged = sh("db diff removed/backup-* purged/backup-* | tr -s ' '");
@@ -121,7 +128,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let refusal = try_sh("ctl history restore --stack shop").unwrap_err();
     assert_contains(&refusal, "In the way: service web: secret key not found");
 
-    // A passphrase demands an encrypted backup.
+    // If a passphrase is given, an unencrypted backup is refused.
     let unencrypted = "--from removed/backup-* --passphrase-file passphrase";
     let refusal = try_sh(&format!("ctl history restore --stack shop {unencrypted}")).unwrap_err();
     assert_contains(&refusal, "is not an encrypted backup");

@@ -6,13 +6,15 @@ use crate::harness::{TIMEOUT, wait_for};
 use crate::membership::nodes::{create_sleep_service, join_worker};
 use std::collections::BTreeSet;
 
+/// `service create` waits for the outcome that suits a service's mode, and `service ls` counts the
+/// tasks accordingly.
 #[test]
 fn global_services_and_jobs_from_the_command_line() {
     // The process executor ignores the image "host", and runs the command on this machine.
     let node = Swarmd::start(PROCESS_EXECUTOR);
-    let create = |name: &str, flags: &[&str]| {
+    let create = |name: &str, flags: &str| {
         let mut args = vec!["service", "create", "--name", name];
-        args.extend_from_slice(flags);
+        args.extend(flags.split(' '));
         node.ctl_output(&args)
     };
     let service_row = |name: &str| {
@@ -26,25 +28,17 @@ fn global_services_and_jobs_from_the_command_line() {
     };
 
     // A global service runs one task on the only node.
-    let args = [
-        "--mode=global",
-        "--update-monitor=1ms",
-        "host",
-        "sleep",
-        "100000",
-    ];
-    assert!(create("agent", &args).status.success());
+    let flags = "--mode=global --update-monitor=1ms host sleep 100000";
+    assert!(create("agent", flags).status.success());
     let agent = service_row("agent");
     assert_eq!(agent["running"], 1);
     assert_eq!(agent["desired"], 1);
 
     // The CLI waits until a replicated job has completed.
-    let args = ["--mode", "replicated-job", "--replicas", "4"];
-    let import = create(
-        "import",
-        &[&args[..], &["--max-concurrent", "2", "host", "true"]].concat(),
-    );
+    let flags = "--mode replicated-job --replicas 4 --max-concurrent 2 host true";
+    let import = create("import", flags);
     assert!(import.status.success(), "{import:?}");
+
     // For a job, `completions` is `--replicas` and `desired` excludes the completed tasks.
     let import = service_row("import");
     assert_eq!(import["completed"], 4);
@@ -54,8 +48,8 @@ fn global_services_and_jobs_from_the_command_line() {
     assert_eq!(tasks.as_array().map(Vec::len), Some(4), "{tasks}");
 
     // The CLI does not wait for a job that can never complete.
-    let args = ["--mode", "global-job", "--restart-condition", "none"];
-    let check = create("check", &[&args[..], &["host", "false"]].concat());
+    let flags = "--mode global-job --restart-condition none host false";
+    let check = create("check", flags);
     let report = String::from_utf8_lossy(&check.stderr);
     assert!(!check.status.success());
     assert!(report.contains("the last run failed"), "{report}");
@@ -65,8 +59,7 @@ fn global_services_and_jobs_from_the_command_line() {
     assert!(table.contains("0/0 (4/4 completed)"), "{table}");
 
     // `--max-concurrent` is rejected for a service that is not a job, and nothing is created.
-    let args = ["--replicas", "2", "--max-concurrent", "1"];
-    let output = create("web", &[&args[..], &["host", "true"]].concat());
+    let output = create("web", "--replicas 2 --max-concurrent 1 host true");
     assert!(!output.status.success());
     let names = node.ctl(&["service", "ls", "--format", "{{.Name}}"]);
     assert!(!names.contains("web"), "{names}");

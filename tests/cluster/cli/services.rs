@@ -217,13 +217,17 @@ fn forced_removal_demotes_a_dead_manager() {
     });
 }
 
+/// `secret rotate` and `config rotate` create a new version, and update the services that use an
+/// older one in order of name. If one of them does not converge, the later ones stay as they are.
 #[test]
 fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
     for (kind, capitalized_kind) in [("secret", "Secret"), ("config", "Config")] {
         let node = Swarmd::start(&["--executor", "sim"]);
         let data = node.dir.path().join("data");
         std::fs::write(&data, "1").unwrap();
-        // Returns the command that rotates to this value.
+
+        // `rotate` writes a value to the data file, and returns the command that rotates to it.
+        // `current` returns the ID of the version that the name `pw` refers to.
         let rotate = |value: &str| {
             std::fs::write(&data, value).unwrap();
             format!("{kind} rotate pw {}", data.display())
@@ -247,8 +251,10 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             );
         }
 
-        // `X` stands for `Secret` or `Config`.
-        let template = "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XID}}:{{.XName}}:{{.File.Name}}{{end}}";
+        // Print the ID, name and target file of each service's reference. `X` stands for `Secret`
+        // or `Config`.
+        let template = "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}\
+                        {{.XID}}:{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
             "service inspect -f '{}' a b c job",
             template.replace('X', capitalized_kind)
@@ -262,12 +268,8 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         };
 
         // There is nothing to roll back to yet, so the exit code is 1.
-        assert_stderr(
-            &node,
-            &format!("{kind} rotate --rollback pw"),
-            1,
-            "no previous version",
-        );
+        let rollback = format!("{kind} rotate --rollback pw");
+        assert_stderr(&node, &rollback, 1, "no previous version");
 
         // A rotation switches every service, but not the job.
         let v1 = &current();
@@ -276,7 +278,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         assert_ne!(v1, v2);
         assert_in_use([v2, v2, v2, v1]);
 
-        // With the only node paused, the first service cannot converge.
+        // With the only node paused, service a cannot converge, so b and c are not updated.
         run_ok(&node, "node pause self");
         let hasty = format!("{} --wait-timeout 0s", rotate("3"));
         assert_stderr(&node, &hasty, 1, "stopped at service a");
@@ -287,11 +289,11 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         run_ok(&node, "node activate self");
         run_ok(&node, &format!("{kind} rotate --resume pw"));
         assert_in_use([v3, v3, v3, v1]);
-        assert_eq!(run_ok(&node, &format!("{kind} rotate --rollback pw")), *v2);
+        assert_eq!(run_ok(&node, &rollback), *v2);
         assert_in_use([v2, v2, v2, v1]);
 
-        // The third version is deleted. The second is in the previous specs, and the job has the
-        // first.
+        // After a fourth rotation, only the third version is unused, and is deleted. The services
+        // still have the second in their previous specs, and the job has the first.
         let v4 = &run_ok(&node, &rotate("4"));
         let mut expected = [v1, v2, v4];
         expected.sort();

@@ -102,19 +102,27 @@ fn unknown_outcomes_do_not_slow_the_check() {
     assert_within(started.elapsed(), Duration::from_secs(5));
 }
 
+/// Each history shows one kind of anomaly in the calls on a single object. An incarnation is one
+/// lifetime of that object, from its creation to its removal.
 #[test]
 fn rejects_non_linearizable_histories() {
     let absent = OpResult::Found(None);
-    // Each call has an operation, its result, and the times of its start and end.
+    let rival_update = Op::Update {
+        expected: CREATED,
+        value: 3,
+    };
+
+    // Each call has an operation, its result, and the times of its start and end. A call with an
+    // unknown result never ends.
     let non_linearizable: &[&[(Op, OpResult, u64, u64)]] = &[
-        // A lost acknowledged write.
+        // An acknowledged write is lost.
         &[(CREATE, OpResult::Done, 0, 1), (Op::Read, absent, 2, 3)],
-        // A stale error.
+        // A read by ID misses an object that was created before the read began.
         &[
             (CREATE, OpResult::Done, 0, 1),
             (Op::Get { incarnation: 1 }, absent, 2, 3),
         ],
-        // A stale read.
+        // A read returns a value that was overwritten before the read began.
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Done, 2, 3),
@@ -137,17 +145,9 @@ fn rejects_non_linearizable_histories() {
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Done, 2, 5),
-            (
-                Op::Update {
-                    expected: CREATED,
-                    value: 3,
-                },
-                OpResult::Done,
-                3,
-                6,
-            ),
+            (rival_update, OpResult::Done, 3, 6),
         ],
-        // A rejection without a conflict.
+        // A creation is rejected although the object does not exist.
         &[(CREATE, OpResult::Rejected, 0, 1)],
         // A write takes effect although it was reported as rejected.
         &[

@@ -120,14 +120,14 @@ fn down_node_is_flagged_and_pruned() {
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let flags = ["--hostname=duplicate", "--executor=process"];
     let mut dead_worker = join_worker(&manager, &flags);
-    let id = id_of(&dead_worker);
+    let dead_id = id_of(&dead_worker);
     create_sleep_service(&manager, "3");
 
     // Kill the worker with the tasks. Another one with the same hostname takes them over.
     dead_worker.kill();
     let live_worker = join_worker(&manager, &flags);
     let live_id = id_of(&live_worker);
-    wait_state(&manager, &id, "DOWN");
+    wait_state(&manager, &dead_id, "DOWN");
     wait_for("the tasks are replaced", TIMEOUT, || {
         let tasks = tasks(&manager);
         let running = tasks.iter().filter(|task| {
@@ -157,21 +157,21 @@ fn down_node_is_flagged_and_pruned() {
     assert_eq!(service[0]["running"], 3);
     assert_eq!(service[0]["desired"], 3);
 
-    // The CLI does not wait for tasks on a down node.
+    // `service scale` waits for the service to converge, but not for the tasks on the down node.
     manager.ctl(&["service", "scale", "web=4"]);
 
     // The list points out the shared hostname, and an ID prefix still finds the down node.
     let listing = manager.ctl_output(&["node", "ls"]);
     let hint = String::from_utf8_lossy(&listing.stderr).into_owned();
     assert!(hint.contains("1 down nodes share"), "{hint}");
-    let inspection = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
-    assert_eq!(inspection["id"], id.as_str());
+    let inspection = manager.ctl_json(&["node", "inspect", "--raw", &dead_id[..8]]);
+    assert_eq!(inspection["id"], dead_id.as_str());
 
     // The errors for a misspelled and for an ambiguous name both list the two candidates.
     for name in ["duplicatee", "duplicate"] {
         let output = manager.ctl_output(&["node", "rm", name]);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        for id in [&id, &live_id] {
+        for id in [&dead_id, &live_id] {
             assert!(text.contains(id.as_str()), "{text}");
         }
         assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
@@ -187,31 +187,26 @@ fn down_node_is_flagged_and_pruned() {
     assert!(manager.ctl(&["node", "ls"]).contains("alpha"));
 
     // This command returns only once the task runs on the node with that label.
-    let create = [
-        "service",
-        "create",
-        "--name",
-        "there",
-        "--update-monitor=1ms",
-    ];
-    let command = ["host", "sleep", "100000"];
-    let constraint = ["--constraint", "node.labels.alias==alpha"];
-    manager.ctl(&[&create[..], &constraint, &command].concat());
+    let create = "service create --name there --update-monitor=1ms \
+                  --constraint node.labels.alias==alpha host sleep 100000";
+    manager.ctl(&Vec::from_iter(create.split(' ')));
 
-    // A node that went down recently is not pruned.
+    // By default, a node is pruned only after it has been down for 24 hours.
     let pruned = manager.ctl_json(&["node", "prune"]);
     assert_eq!(pruned.as_array().map(Vec::len), Some(0), "{pruned}");
 
-    // Without a minimum age it is, except in a dry run.
+    // Without that minimum, a dry run lists the down node, and a real run removes it.
     for dry_run in [true, false] {
         let mut prune = vec!["node", "prune", "--down-for", "0s"];
         prune.extend(dry_run.then_some("--dry-run"));
         let pruned = manager.ctl_json(&prune);
-        assert_eq!(pruned[0]["id"], id.as_str(), "{pruned}");
+        assert_eq!(pruned[0]["id"], dead_id.as_str(), "{pruned}");
         assert_eq!(pruned[0]["removed"], !dry_run, "{pruned}");
         assert_eq!(pruned.as_array().map(Vec::len), Some(1), "{pruned}");
     }
-    assert!(state_of(&manager, &id).is_err());
+
+    // Only the manager and the live worker are left.
+    assert!(state_of(&manager, &dead_id).is_err());
     assert_eq!(state_of(&manager, &live_id).as_deref(), Ok("READY"));
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
@@ -301,11 +296,11 @@ mod slow {
             create_sleep_service(&managers[0], "5");
             let list_tasks = ["service", "ps", "web", "--quiet"];
             let tasks_before = managers[0].ctl(&list_tasks);
-            let ids: Vec<String> = workers.iter().map(id_of).collect();
+            let worker_ids: Vec<String> = workers.iter().map(id_of).collect();
 
             // Checks that a manager knows of no down worker. During an election it may not answer.
             let assert_up = |manager: &Swarmd| {
-                for id in &ids {
+                for id in &worker_ids {
                     if let Ok(state) = state_of(manager, id) {
                         assert_ne!(state, "DOWN");
                     }
@@ -317,16 +312,16 @@ mod slow {
                 let old_leader = leader_of(&managers);
                 managers[old_leader].freeze();
                 let frozen_at = Instant::now();
-                let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
+                let other = (old_leader + 1) % 3;
                 // Outlast the heartbeat timeout: three periods of 1 s, plus jitter.
                 while frozen_at.elapsed() < Duration::from_secs(6) {
-                    assert_up(&managers[others[0]]);
+                    assert_up(&managers[other]);
                     std::thread::sleep(Duration::from_millis(100));
                 }
                 managers[old_leader].thaw();
                 wait_converged(&managers);
 
-                // Stop other leaders until the old one is re-elected.
+                // Restart the other managers until the old leader is re-elected.
                 for _ in 0..50 {
                     let leader = leader_of(&managers);
                     if leader == old_leader {
@@ -342,13 +337,13 @@ mod slow {
                 }
                 assert_eq!(leader_of(&managers), old_leader);
 
-                // They stay up for more than a heartbeat timeout, and keep their tasks.
+                // The workers stay up for longer than a heartbeat timeout, and keep their tasks.
                 let reelected_at = Instant::now();
                 while reelected_at.elapsed() < Duration::from_secs(4) {
                     assert_up(&managers[old_leader]);
                     std::thread::sleep(Duration::from_millis(100));
                 }
-                for id in &ids {
+                for id in &worker_ids {
                     wait_state(&managers[old_leader], id, "READY");
                 }
                 assert_eq!(

@@ -228,7 +228,9 @@ mod slow {
         }
     }
 
-    /// One manager runs the program in `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
+    /// A service update that one release has begun keeps its state under a leader of the other
+    /// release, which can also roll it back. The previous release is the program in
+    /// `SWARM_TEST_PREVIOUS_SWARMD`, or else this build too.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn rollouts_pass_between_leaders_of_two_releases() {
@@ -244,8 +246,9 @@ mod slow {
         let mut nodes = [old, new];
         wait_converged(&nodes);
 
-        // Each version takes a turn at beginning the updates.
+        // Each version takes a turn at beginning the updates. `first` and `second` index `nodes`.
         for first in [0, 1] {
+            let second = 1 - first;
             make_leader(&mut nodes, first);
 
             // Begin two updates, each with its service, flags and expected state. The first stays
@@ -269,36 +272,37 @@ mod slow {
             }
 
             // Both updates keep their state as the leadership passes back and forth.
-            for leader in [first, 1 - first, first] {
+            for leader in [first, second, first] {
                 make_leader(&mut nodes, leader);
                 for (name, _, state) in &updates {
-                    wait_ctl(
-                        &nodes[leader],
-                        &format!("service explain --format json {name}"),
-                        state,
-                    );
+                    let explain = format!("service explain --format json {name}");
+                    wait_ctl(&nodes[leader], &explain, state);
                 }
             }
 
             // The other version takes over. It trusts the state of a task only once the worker has
             // reconnected, which a new service proves.
-            make_leader(&mut nodes, 1 - first);
+            make_leader(&mut nodes, second);
             let probe = format!(
-                "service create --name probe{first} --constraint node.role==worker host sleep 100000"
+                "service create --name probe{first} --constraint node.role==worker \
+                 host sleep 100000"
             );
-            wait_ctl(&nodes[1 - first], &probe, "");
+            wait_ctl(&nodes[second], &probe, "");
 
-            // Each service still has just its old and its new task. A rollback of a third revision
-            // returns to the second if that has served, and otherwise to the first.
             for (name, ..) in &updates {
                 let ctl = |command: &str, expected: &str| {
                     wait_ctl(
-                        &nodes[1 - first],
+                        &nodes[second],
                         &format!("service {command} {name}"),
                         expected,
                     )
                 };
+
+                // The service still has just its old and its new task.
                 assert_eq!(ctl("ps -q", "").lines().count(), 2, "{name}");
+
+                // Roll back a third revision. That returns to the second revision if its task has
+                // run, and skips it if its task has failed.
                 ctl("update -d --env-add RELEASE=3", "");
                 ctl("rollback -d", "");
                 let is_skipped = name.starts_with("bad");

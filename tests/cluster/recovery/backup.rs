@@ -134,6 +134,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
         .expect("join the blocking task")
 }
 
+/// A backup that is taken during writes has all that was acknowledged before it. Its restored copy
+/// forms a raft group of its own, and does not disturb the original cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&[]);
@@ -144,19 +146,19 @@ async fn backup_under_load_restores_as_separate_cluster() {
     load.wait_for_writes(200).await;
     let acknowledged_before_backup = load.acknowledged();
     let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
-    let output = blocking(move || {
-        swarmctl(
-            &socket,
-            &["--format", "json", "backup", "create", "--dir", &dir],
-        )
-    })
-    .await;
+    let create = move || {
+        let args = ["--format", "json", "backup", "create", "--dir", &dir];
+        swarmctl(&socket, &args)
+    };
+    let output = blocking(create).await;
     assert!(output.status.success(), "{}", output_text(&output));
     let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+
+    // Let the writes go on for a while after the backup, and note the original's status.
     load.wait_for_writes(50).await;
     let attempted = load.stop().await;
     let backup = info["path"].as_str().expect("path is a string").to_owned();
-    let status = node.ctl_json(&["cluster", "status"]);
+    let status_before = node.ctl_json(&["cluster", "status"]);
 
     // Restore while the original cluster is still running. A plain start is refused.
     let mut restored = Swarmd::prepare(&[]);
@@ -186,15 +188,17 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let members = restored_status["members"].as_array().expect("members");
     assert_eq!(members.len(), 1);
     assert_eq!(members[0]["addr"], restored.remote());
-    assert_eq!(members[0]["nodeId"], status["nodeId"]);
-    assert_eq!(restored_status["clusterId"], status["clusterId"]);
-    assert_ne!(members[0]["raftId"], status["members"][0]["raftId"]);
+    assert_eq!(members[0]["nodeId"], status_before["nodeId"]);
+    assert_eq!(restored_status["clusterId"], status_before["clusterId"]);
+    assert_ne!(members[0]["raftId"], status_before["members"][0]["raftId"]);
+
+    // It accepts writes.
     let mut client = restored.control().await;
     try_create_config(&mut client, "afterwards")
         .await
         .expect("create a config");
 
-    // Restarting, with or without the flag, does not repeat the recovery.
+    // A restart, with or without the flag, keeps the raft ID: the recovery is not repeated.
     for flags in [restored.flags.clone(), unforced_flags] {
         restored.kill();
         restored.flags = flags;
@@ -207,26 +211,21 @@ async fn backup_under_load_restores_as_separate_cluster() {
         );
     }
 
-    // The original cluster is unaffected.
+    // The original cluster still accepts writes, and has the same member and term as before.
     let mut original_client = node.control().await;
     try_create_config(&mut original_client, "here")
         .await
         .expect("create a config");
     let original_status = node.ctl_json(&["cluster", "status"]);
-    assert_eq!(
-        original_status["members"]
-            .as_array()
-            .expect("members")
-            .len(),
-        1
-    );
+    let original_members = original_status["members"].as_array().expect("members");
+    assert_eq!(original_members.len(), 1);
     for field in ["raftId", "addr"] {
         assert_eq!(
-            original_status["members"][0][field],
-            status["members"][0][field]
+            original_members[0][field],
+            status_before["members"][0][field]
         );
     }
-    assert_eq!(original_status["term"], status["term"]);
+    assert_eq!(original_status["term"], status_before["term"]);
 
     // The restored store passes an offline check.
     restored.stop();
@@ -302,6 +301,8 @@ async fn full_backup_disk_is_reported_and_harmless() {
     assert_eq!(status["isLeader"], true);
 }
 
+/// With `--backup-dir`, a manager makes backups on a schedule that continues across restarts. It
+/// deletes only its own old backups, and reports a backup that fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     // Back up every second into a directory that also has a file of the operator's.
@@ -320,6 +321,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         node.flags.extend([flag.to_owned(), value.to_owned()]);
     }
     node.start_and_wait_ready();
+
+    // Returns the paths of the backups that are complete.
     let complete_backups = |node: &Swarmd| -> Vec<String> {
         let listing = node.ctl_json(&["backup", "ls"]);
         let all = listing["backups"].as_array().cloned().unwrap_or_default();
@@ -329,7 +332,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             .collect()
     };
 
-    // Only two backups are kept, and the operator's file stays.
+    // Of the four or more backups that are made, only two are kept. The operator's file stays.
     let mut all_backups = BTreeSet::new();
     wait_for("four backups", 3 * TIMEOUT, || {
         let current = complete_backups(&node);
@@ -350,9 +353,11 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     node.flags
         .insert(interval.expect("the flag is set") + 1, "1h".to_owned());
     node.stop();
-    let entry_count = std::fs::read_dir(&backups)
-        .expect("list the directory")
-        .count();
+    let count_entries = || {
+        let entries = std::fs::read_dir(&backups).expect("list the directory");
+        entries.count()
+    };
+    let entries_before = count_entries();
     node.start_and_wait_ready();
 
     // The next backup is due an hour after the newest existing one, so none is made at the start.
@@ -365,22 +370,16 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         }
     });
     let time_of = |key: &str| schedule[key].as_i64().expect("the time is an integer");
-    assert_eq!(
-        time_of("nextUnixSeconds") - time_of("lastUnixSeconds"),
-        3600,
-        "{schedule}"
-    );
-    assert_eq!(
-        std::fs::read_dir(&backups)
-            .expect("list the directory")
-            .count(),
-        entry_count
-    );
+    let seconds_between = time_of("nextUnixSeconds") - time_of("lastUnixSeconds");
+    assert_eq!(seconds_between, 3600, "{schedule}");
+    assert_eq!(count_entries(), entries_before);
 
-    // A manual backup is encrypted in any directory, and restoring it needs the passphrase.
+    // A manual backup is encrypted ("sealed") with the same passphrase, even in another directory.
     let info = create_backup(&node, &node.dir.path().join("elsewhere"));
     assert_eq!(info["sealed"], true, "{info}");
     let backup = info["path"].as_str().expect("path is a string");
+
+    // It can be restored only with that passphrase.
     let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
     let no_passphrase = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
     assert_contains(&output_text(&no_passphrase), "passphrase");
@@ -393,7 +392,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     restored.start_and_wait_ready();
     restored.stop();
 
-    // Failures appear in both `cluster status` and the log output.
+    // Make backups fail by replacing their directory with a file. Both `cluster status` and the log
+    // report the failure.
     std::fs::remove_dir_all(&backups).expect("remove the backups");
     std::fs::write(&backups, "a file in its place").expect("write the file");
     let output = node.ctl_output(&["backup", "create"]);
@@ -854,8 +854,12 @@ fn invalid_backup_directory_is_rejected() {
     assert_contains(&output_text(&interval_only), "--backup-dir");
 }
 
+/// A follower's backup is enough to rebuild a cluster: a new manager can join the restored one, and
+/// ends up with the same objects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn managers_join_cluster_restored_from_follower_backup() {
+    const LATER_CONFIGS: usize = 40;
+
     // Start a leader and a follower.
     let first = Swarmd::start(&[]);
     let (address, token) = (first.remote(), first.token("manager"));
@@ -900,10 +904,11 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     let status = restored.ctl_json(&["cluster", "status"]);
     assert_eq!(status["members"].as_array().expect("members").len(), 1);
 
-    // Write enough to compact the log, so that the next manager to join receives a snapshot.
+    // Compact the log every 20 entries, and write more than that, so that the next manager to join
+    // receives a snapshot.
     restored.compact_often().await;
     let mut client = restored.control().await;
-    for number in 0..40 {
+    for number in 0..LATER_CONFIGS {
         let name = format!("after-{number}");
         try_create_config(&mut client, &name)
             .await
@@ -924,12 +929,12 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     for _ in 0..2 {
         third.kill();
         third.start_and_wait_ready();
-        // `before` and the 40 later configs.
-        assert_eq!(config_names(&third).await.len(), 41);
+        // The extra config is `before`.
+        assert_eq!(config_names(&third).await.len(), 1 + LATER_CONFIGS);
     }
 
     // Both managers have the same objects. Stop the follower first, so that nothing commits before
-    // the leader stops.
+    // the leader stops. `swarm-db diff` exits with 0 if it finds no difference.
     third.stop();
     restored.kill();
     let (one, other) = (restored.state_dir(), third.state_dir());

@@ -156,8 +156,11 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
     assert_eq!(config_count(&nodes[0]).await, 21);
 }
 
+/// A follower that starts from an older copy of its disk has lost entries that it acknowledged.
+/// Once that is detected, it refuses requests, and `swarm-db rejoin` repairs it.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolled_back_disk_is_reported() {
+    // `nodes[0]` leads, and `nodes[2]` is the follower whose disk is rolled back.
     let mut nodes = start_managers(3);
 
     // Copy a follower's disk, and then let the follower acknowledge a further write.
@@ -170,7 +173,7 @@ async fn rolled_back_disk_is_reported() {
     let term = status(&nodes[0])["term"].as_u64();
     let acknowledged = status(&nodes[2])["lastIndex"].as_u64();
 
-    // Start it from that older copy.
+    // Start the follower from that older copy.
     nodes[2].kill();
     roll_back(&nodes[2], &earlier);
     nodes[2].spawn();
@@ -186,7 +189,7 @@ async fn rolled_back_disk_is_reported() {
         }
     });
 
-    // It refuses requests, and every manager names the remedy.
+    // Waits until a command prints `expected`, or until the rollback can no longer be reported.
     let wait_output = |node: &Swarmd, command: &[&str], expected: &str| {
         wait_for(expected, TIMEOUT, || {
             let text = crate::harness::output_text(&node.ctl_output(command));
@@ -202,6 +205,8 @@ async fn rolled_back_disk_is_reported() {
             Err(text)
         });
     };
+
+    // The follower refuses requests, and every manager names the remedy.
     let (addr, dir) = (nodes[2].remote(), nodes[2].state_dir());
     let remedy = format!(
         "at {addr}, with swarmd stopped, run `swarm-db rejoin {}`",
@@ -218,7 +223,7 @@ async fn rolled_back_disk_is_reported() {
         wait_output(node, &["cluster", "status"], &remedy);
     }
 
-    // The remedy brings the lost write back.
+    // The follower has stayed up. The remedy brings back the config that it had lost.
     assert!(nodes[2].is_running());
     nodes[2].kill();
     rejoin(&nodes[2], None);

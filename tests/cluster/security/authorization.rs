@@ -147,8 +147,11 @@ const NO_CERTIFICATE: &str = "no client certificates in request";
 const NOT_A_MANAGER: &str =
     "Permission denied: remote certificate not part of OUs: [swarm-manager]";
 
+/// Calls every protected gRPC method on the remote port without the role that it needs. Each call
+/// must be denied with SwarmKit's error text, and must write nothing.
 #[tokio::test]
 async fn every_method_rejects_unauthorized_callers() {
+    // Connect once without a certificate, and once with that of a worker.
     let mut manager = Manager::start().await;
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
@@ -167,14 +170,15 @@ async fn every_method_rejects_unauthorized_callers() {
             assert_denied(call(&worker, method.path).await, &text, method.path);
         }
     }
-    // Guards against a method table so short that the loop tests nothing.
+
+    // The loop would prove little if the table of methods were nearly empty.
     assert!(
         protected_methods.len() > 50,
         "only {} methods",
         protected_methods.len()
     );
 
-    // The manager's log output records the caller, method, address and reason.
+    // The manager logs the method, the caller's address and the reason of the first denial.
     manager.node.wait_line("RPC denied");
     let line = manager.node.log_lines.last().expect("non-empty log");
     for part in [protected_methods[0].path, "127.0.0.1", NO_CERTIFICATE] {
@@ -198,7 +202,7 @@ async fn every_method_rejects_unauthorized_callers() {
         "another cluster",
     );
 
-    // Not even a manager gets a plan on the remote port.
+    // `swarmctl plan` is served only on the control socket, so not even a manager can call it here.
     let peer = manager.authority.issue(Role::Manager);
     let peer = manager.dial(Some(&peer)).await;
     let plan = call(&peer, "/swarmmanager.v1.Plans/Plan").await;
@@ -210,6 +214,8 @@ async fn every_method_rejects_unauthorized_callers() {
         .await
         .expect("get the root certificate");
     assert!(root.into_inner().certificate.starts_with(b"-----BEGIN"));
+
+    // None of the calls has written anything, and a manager is still served.
     manager.assert_undisturbed().await;
 }
 

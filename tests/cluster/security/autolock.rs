@@ -128,17 +128,20 @@ impl SecretPatterns {
     }
 }
 
-/// Runs every key operation at trace level and checks that no secret is logged.
+/// Takes a manager through locking, unlocking and a change of the CA passphrase, with logging at
+/// trace level. No key or passphrase may appear in the log. The unlock key encrypts the node's key
+/// file, which holds the data key (DEK) that encrypts the raft log and the store.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_manager_lifecycle_logs_no_secrets() {
-    // Start a manager whose CA key has a passphrase. `secrets` collects every key that it has had,
-    // and `log` its output across restarts.
+    // Start a manager whose CA key has a passphrase.
     let passphrase = "needle-of-the-root";
     let mut node = Swarmd::prepare(&["--log-level", "trace"]);
     let variables = [("SWARM_ROOT_CA_PASSPHRASE", passphrase)];
-    node.env = variables.map(|(a, b)| (a.to_owned(), b.to_owned())).into();
+    node.env = variables.map(|(k, v)| (k.to_owned(), v.to_owned())).into();
     node.spawn();
     node.wait_ready();
+
+    // `secrets` collects every key that the manager has had, and `log` its output across restarts.
     let mut secrets = SecretPatterns(Vec::new());
     secrets.add("the passphrase", passphrase.as_bytes());
     let mut log = Vec::new();
@@ -161,25 +164,23 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
             Err(key_file_text(&node).lines().take(5).collect())
         }
     });
-    let locked_dek = data_keys(&node, Some(&key)).current.expect("a data key");
-    secrets.add("the second data key", locked_dek.as_bytes());
+    let second_dek = data_keys(&node, Some(&key)).current.expect("a data key");
+    secrets.add("the second data key", second_dek.as_bytes());
 
-    // The running manager reports its passphrase, and needs no unlocking.
+    // The running manager reports that its CA key has a passphrase, and needs no unlocking.
     let text = node.ctl(&["cluster", "status"]);
     assert!(text.contains("CA key:     under the passphrase"), "{text}");
     let output = unlock(&node, &key.text());
     assert!(failure_stderr(&output).contains("not locked"));
 
-    // Without the key, the process stays up and reports that it is locked.
+    // After a restart without the key, the process stays up and reports that it is locked.
     log.extend_from_slice(node.read_log());
     node.kill();
     node.spawn();
     node.wait_line(LOCKED);
     let locked_status = status(&node);
-    assert_eq!(
-        (&locked_status["locked"], &locked_status["nodeId"]),
-        (&true.into(), &id.as_str().into())
-    );
+    assert_eq!(locked_status["locked"], true);
+    assert_eq!(locked_status["nodeId"], id.as_str());
     assert!(node.ctl(&["cluster", "status"]).contains("swarmctl unlock"));
     assert!(failure_stderr(&node.ctl_output(&["node", "ls"])).contains(LOCKED));
 
@@ -239,21 +240,21 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert_eq!(state["protection"], "current", "{state}");
 
     // A new passphrase also replaces the data key, which could decrypt the CA key's earlier form.
-    let locked_dek = wait_for("a third data key", TIMEOUT, || {
+    let third_dek = wait_for("a third data key", TIMEOUT, || {
         let deks = data_keys(&node, Some(&key));
-        let is_done = !deks.rotation_due() && deks.current.as_ref() != Some(&locked_dek);
+        let is_done = !deks.rotation_due() && deks.current.as_ref() != Some(&second_dek);
         let dek = deks.current.filter(|_| is_done);
         dek.ok_or_else(|| "not rotated".to_owned())
     });
-    secrets.add("the third data key", locked_dek.as_bytes());
+    secrets.add("the third data key", third_dek.as_bytes());
 
-    // The CA still issues certificates.
+    // The CA still issues certificates. Autolock does not apply to a worker's key file.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
     let worker = Swarmd::start(&join);
     assert!(!is_key_file_encrypted(&worker));
 
-    // Disabling autolock keeps the data key. A leftover unlock key is ignored.
+    // Disabling autolock decrypts the key file, and keeps the data key.
     node.ctl(&["cluster", "update", "--autolock=false"]);
     wait_for("an unencrypted key file", TIMEOUT, || {
         if is_key_file_encrypted(&node) {
@@ -262,7 +263,9 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
             Ok(())
         }
     });
-    assert_eq!(data_keys(&node, None).current, Some(locked_dek));
+    assert_eq!(data_keys(&node, None).current, Some(third_dek));
+
+    // The manager starts although its flags still supply an unlock key.
     log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
     node.start_and_wait_ready();
@@ -275,13 +278,15 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(leaks.is_empty(), "{leaks:#?}");
 }
 
-/// Covers joining, offline and demoted managers, forced recovery, restoring a backup and leaving.
+/// With autolock, a manager's key file is encrypted with the last unlock key that the manager has
+/// seen. Its start, a forced recovery and the restore of its backup all need that key.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_cluster_rotates_key_and_recovers() {
+    // Lock a cluster of two managers.
     let mut nodes = start_managers(2);
     let first_key = enable_autolock(&nodes);
 
-    // A joining manager never stores its key in plaintext.
+    // A third manager joins. Even the first key file that it writes is encrypted.
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
     let mut third = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     third.spawn();
@@ -289,25 +294,24 @@ async fn locked_cluster_rotates_key_and_recovers() {
     let first_key_file = wait_for("a first node key", TIMEOUT, || {
         std::fs::read_to_string(&path).map_err(|error| error.to_string())
     });
-    assert!(
-        first_key_file.contains("ENCRYPTED"),
-        "{}",
-        &first_key_file[..40]
-    );
+    let is_encrypted = first_key_file.contains("ENCRYPTED");
+    assert!(is_encrypted, "{}", &first_key_file[..40]); // Print only the PEM header.
+
+    // Once it has joined, write a config that must survive the recoveries below.
     third.wait_ready();
     third.remove_join_flags();
     nodes.push(third);
     wait_converged(&nodes);
     create_config(&nodes[0], "kept").await;
 
-    // A manager that is down during the rotation needs the previous key.
+    // Rotate the unlock key while the third manager is down. That one stays on the previous key.
     nodes[2].kill();
     let second_key = fetch_unlock_key(&nodes[0], &["--rotate"]);
     assert_ne!(first_key, second_key);
     wait_locked_with(&nodes[..2], &second_key);
     assert!(is_locked_with(&nodes[2], &first_key));
 
-    // It rejoins and adopts the current key.
+    // Started with the previous key, it rejoins and adopts the current one.
     let flags = write_unlock_key(&nodes[2], &first_key);
     nodes[2].flags.extend(flags);
     rejoin(&nodes[2], None);
@@ -345,7 +349,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     // Lose the quorum. Forcing a new cluster fails with a former key.
     nodes[1].kill();
     nodes[0].kill();
-    let before = key_file_text(&nodes[0]);
+    let key_file_before = key_file_text(&nodes[0]);
     let mut survivor = nodes.remove(0);
     survivor.flags.push("--force-new-cluster".to_owned());
     let output = survivor
@@ -365,7 +369,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         "{}",
         String::from_utf8_lossy(&dry_run.stderr)
     );
-    assert_eq!(key_file_text(&survivor), before);
+    assert_eq!(key_file_text(&survivor), key_file_before);
 
     // Without a key, the recovery waits for `swarmctl unlock`. It keeps the key and the data.
     survivor.spawn();
@@ -383,7 +387,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert!(is_locked_with(&survivor, &third_key));
     assert!(survivor.ctl(&["config", "ls"]).contains("kept"));
 
-    // Restoring a backup needs the manager's unlock key.
+    // Back up the recovered manager.
     let backups = survivor.dir.path().join("backups");
     survivor.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
     let mut backup = std::fs::read_dir(&backups).expect("list the directory");
@@ -392,6 +396,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .expect("a backup")
         .expect("read the entry")
         .path();
+
+    // Restoring that backup needs the manager's unlock key.
     let mut restored = Swarmd::prepare(&[]);
     let restore = |flags: &[String]| {
         Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -416,7 +422,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert!(restored.ctl(&["config", "ls"]).contains("kept"));
     assert!(is_locked_with(&restored, &third_key));
 
-    // A locked manager can leave without its key. Its data is kept, still encrypted.
+    // A locked manager can leave without its key. Its data moves to the directory `quarantine`.
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let output = leave(&survivor, &["--force"]);

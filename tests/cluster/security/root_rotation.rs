@@ -42,8 +42,8 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
     });
 }
 
-/// A rotation continues under a new leader, waits for offline nodes, and can be aborted.
-/// Afterwards, all nodes reconnect under the new root.
+/// A rotation of the root CA continues after its leader is killed, waits for offline nodes, and can
+/// be aborted. Once a rotation completes, all nodes reconnect under the new root.
 #[test]
 fn root_rotation_survives_failures() {
     // The cluster has five nodes: three managers and two workers.
@@ -52,12 +52,11 @@ fn root_rotation_survives_failures() {
     let other = (leader + 1) % 3;
     let mut offline_worker = join_worker(&managers[other]);
     let online_worker = join_worker(&managers[other]);
-    let (old_root, old_token) = (
-        trusted_root_pem(&online_worker),
-        managers[other].token("worker"),
-    );
+    let old_root = trusted_root_pem(&online_worker);
+    let old_token = managers[other].token("worker");
 
-    // One node is offline, and the leader dies right after the rotation starts.
+    // One worker is offline, and the leader dies right after the rotation starts. All nodes but
+    // that worker switch to the new root.
     offline_worker.kill();
     managers[other].ctl(&["ca", "rotate", "--detach"]);
     managers[leader].kill();
@@ -81,12 +80,12 @@ fn root_rotation_survives_failures() {
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("4 of 5 nodes rotated"), "{error}");
 
-    // Abort the rotation.
+    // After an abort, no rotation is in progress.
     managers[leader].ctl(&["ca", "abort"]);
     let ca_status = managers[other].ctl_json(&["ca", "show"]);
     assert!(ca_status["rotation"].is_null(), "{ca_status}");
 
-    // Rotate to a supplied root instead. The nodes that have already switched must switch again.
+    // Prepare a root of the operator's own.
     let supplied_root = RootCa::generate(SystemTime::now()).expect("generate a root CA");
     let (certificate, key) = supplied_root.signing_pem().expect("the root has a key");
     let write_file = |name: &str, content: &[u8]| {
@@ -95,6 +94,8 @@ fn root_rotation_survives_failures() {
         path.to_string_lossy().into_owned()
     };
     let (certificate, key) = (write_file("ca.crt", certificate), write_file("ca.key", key));
+
+    // A rotation to that root is refused without its key.
     let rotate = ["ca", "rotate", "--detach", "--ca-cert", &certificate];
     let output = managers[other].ctl_output(&rotate);
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -102,10 +103,13 @@ fn root_rotation_survives_failures() {
         error.contains("external CA"),
         "a root without its key needs an external CA: {error}"
     );
+
+    // With the key, the rotation begins. The nodes that have already switched must switch again,
+    // and only the offline worker stays pending.
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
     wait_pending_nodes(&managers[other], 1);
 
-    // The rotation completes once the offline node returns.
+    // Once that worker returns, every node trusts the supplied root, and the join token changes.
     offline_worker.spawn();
     managers[leader].ctl(&["ca", "wait", "--timeout", "60s"]);
     let new_root = managers[leader].ctl(&["ca", "show", "--pem"]).into_bytes();

@@ -30,6 +30,8 @@ fn write_bundle(node: &mut Swarmd) -> String {
     sh(node, "swarmctl doctor --bundle out; cat out; rm out")
 }
 
+/// `swarmctl doctor --bundle` collects diagnostics for a bug report. It must work on a broken
+/// cluster, and its output must hold no secret.
 #[test]
 fn bundle_needs_no_quorum_and_contains_no_secret() {
     // Every confidential value of this test contains "needle", except for the generated keys.
@@ -45,8 +47,9 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     let mut nodes = [first, second];
     wait_converged(&nodes);
 
-    // Put a needle into every place that can hold a secret, fake the journal, and collect the
-    // generated keys: two join tokens, a further token and the unlock key.
+    // Put a needle into every place that can hold a secret, including the configuration file. A
+    // fake `journalctl` supplies the log. The script prints only the last part of each generated
+    // key: the two join tokens, a further token and the unlock key.
     let keys = sh(
         &nodes[0],
         r#"exec 3>&1 >/dev/null
@@ -65,14 +68,15 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     );
     assert!(keys.lines().count() >= 4, "{keys}");
 
-    // The errors of these tasks quote their command, in doctor's findings and in the log.
+    // The task of `web` and the release command of `app` fail, because their programs do not exist.
+    // Their errors quote the command, in doctor's findings and in the log.
     wait_for("doctor quotes both errors", TIMEOUT, || {
         let text = output_text(&nodes[0].ctl_output(&["doctor"]));
         let has_both = text.contains("needle-argument") && text.contains("needle-release");
         has_both.then_some(()).ok_or(text)
     });
 
-    // A bundle has the expected diagnostics, and none of those values.
+    // Takes a bundle, and checks that it has the expected diagnostics and no confidential value.
     let check_bundle = |node: &mut Swarmd, expected: &[&str]| {
         let bundle = write_bundle(node);
         for secret in keys.lines().chain(["needle", "PRIVATE KEY"]) {
@@ -88,7 +92,7 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         }
     };
 
-    // Take one from a healthy follower.
+    // A follower's bundle has its flags, without the join token, and the cluster's settings.
     let [first, second] = &mut nodes;
     sh(
         first,
@@ -96,7 +100,7 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     );
     check_bundle(second, &["--join-token (omitted)", "heartbeatPeriod"]);
 
-    // Take one from a manager that has lost its quorum, and one where no manager runs.
+    // Kill the follower, so that the first manager loses its quorum.
     second.kill();
     wait_for("the leader steps down", TIMEOUT, || match status(first) {
         status if status["isLeader"] == true => Err(status.to_string()),
@@ -106,6 +110,8 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         let text = output_text(&first.ctl_output(&["doctor"]));
         text.contains("quorum_lost").then_some(()).ok_or(text)
     });
+
+    // Its bundle still has its flags, its raft status, doctor's findings and the metrics.
     check_bundle(
         first,
         &[
@@ -115,6 +121,8 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
             "swarm_manager_leader 0",
         ],
     );
+
+    // A bundle can even be taken where no manager runs.
     check_bundle(second, &["cannot reach the manager"]);
 }
 
