@@ -79,13 +79,16 @@ fn faulty_copy_in_dockers_directory_fails_alone() {
     }
 }
 
+/// Docker's manual restores a swarm from an archive of its swarm directory. That also works for a
+/// pair (`swarmd` in front of an Engine), which mirrors its newest backup into that directory.
 #[test]
 fn archive_restores_on_a_new_host() {
     if !engine_available() {
         return;
     }
 
-    // The old host runs a pinned service with a secret, and a database.
+    // The old host runs two services: `web` has a secret and is pinned to the node, and `db` writes
+    // "42" to a volume.
     let lan = Lan::new();
     let mut old = start_pair(&lan);
     old.sh("docker swarm init; echo hunter2 | docker secret create password -");
@@ -99,8 +102,8 @@ fn archive_restores_on_a_new_host() {
     old.wait_output("docker service ls | grep -c 1/1", "2");
     old.sh("docker exec $(docker ps -q -f name=^db) sh -c 'echo 42 >/data/rows'");
 
-    // A pair copies its newest backup into Docker's swarm directory. Doctor reports if that mirror
-    // cannot be written, here because a file has taken its place, until a backup succeeds again.
+    // Doctor reports if the mirror cannot be written, here because a file has taken its place. The
+    // finding stays until a backup succeeds again.
     let mirror = format!("{}/swarmd-backup", swarm_dir(&old));
     old.wait_output(&format!("rm -r {mirror}; echo >{mirror}"), "");
     old.sh("swarmctl backup create");
@@ -111,20 +114,22 @@ fn archive_restores_on_a_new_host() {
     old.sh(&format!("rm {mirror}; swarmctl backup create"));
     old.wait_output("swarmctl doctor | grep backup_failed | wc -l", "0");
 
-    // Archive Docker's swarm directory, as an operator's job would.
+    // Archive Docker's swarm directory, as an operator's job would. A scheduled backup may replace
+    // the mirror meanwhile, so repeat until the archive has exactly one backup.
     let archive = old.sh("echo $STATE.tar");
-    // A scheduled backup may replace the mirror meanwhile.
     let save = format!(
         "tar -cf {archive} -C {} .; tar -tf {archive} | grep -c BACKUP",
         swarm_dir(&old)
     );
     old.wait_output(&save, "1");
 
-    // The new host refuses the archive while the old host runs, and if it is damaged.
+    // The new host refuses the archive while the old host runs.
     let mut new = start_pair(&lan);
     let unpack = format!("tar -xf {archive} -C {}", swarm_dir(&new));
     new.sh(&unpack);
     assert_refused(&new, FORCE, "still has the cluster's state");
+
+    // With the old host off, it still refuses a backup with a truncated or missing file.
     old.power_off();
     new.engine.restart();
     for damage in ["truncate -s 9 raft/db/1/*.sst", "rm BACKUP"] {
@@ -135,7 +140,7 @@ fn archive_restores_on_a_new_host() {
         assert_refused(&new, FORCE, "damaged or incomplete");
     }
 
-    // An intact archive still needs a forced start with a valid address. A dry run gives its age.
+    // An intact archive still needs a forced start with a valid address.
     new.sh(&format!("{unpack} ./swarmd-backup"));
     assert_refused(&new, "docker swarm init", "swarmctl cluster recover");
     assert_refused(
@@ -143,6 +148,8 @@ fn archive_restores_on_a_new_host() {
         &format!("{FORCE} --advertise-addr nowhere"),
         "advertise address",
     );
+
+    // A dry run gives the age of the backup, which is seconds or minutes.
     let preview = new.sh("swarmctl cluster recover --dry-run");
     assert!(
         preview.contains("s ago") || preview.contains("m ago"),

@@ -9,6 +9,8 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
+/// On a Docker Engine that is a worker, a plain container can join a swarm network only if that is
+/// attachable. Services can also use the Engine's predefined networks.
 #[test]
 fn worker_uses_attachable_and_predefined_networks() {
     if !engine_available() {
@@ -42,18 +44,14 @@ fn worker_uses_attachable_and_predefined_networks() {
         assert!(ping.contains("from 10.60.0.77"), "{ping}");
     }
 
-    // Any other network refuses it.
+    // A network that is not attachable refuses a plain container.
     let output = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("not manually attachable"), "{error}");
 
     // The network "open" cannot be removed while the container "fixed" uses it.
-    assert!(
-        !manager
-            .ctl_output(&words("network rm open"))
-            .status
-            .success()
-    );
+    let removal = manager.ctl_output(&words("network rm open"));
+    assert!(!removal.status.success());
 
     // Removing the container frees its address, and the network can go.
     docker("rm -f fixed");

@@ -87,6 +87,8 @@ fn populate(machine: &Machine) {
     }
 }
 
+/// Prints the time and the server's CPU time that common Docker commands take on a swarm of 1,000
+/// services. The only assertion is that heavy polling causes no election.
 #[test]
 #[ignore = "a benchmark: make bench-docker-api"]
 fn commands_on_a_large_swarm() {
@@ -94,14 +96,13 @@ fn commands_on_a_large_swarm() {
         return;
     }
 
-    // Fill a pair and a plain Engine with the same services.
+    // Fill a pair (`swarmd` in front of an Engine) and a plain Engine with the same services. They
+    // are named s0, s1 and so on, and their stacks g0, g1 and so on.
     let lan = Lan::new();
     let [mut pair, engine] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
     let swarmd = pair.swarmd().pid();
-    let servers = [
-        ("swarmd", &pair, swarmd),
-        ("Engine", &engine, engine.pids()[0]),
-    ];
+    let dockerd = engine.pids()[0];
+    let servers = [("swarmd", &pair, swarmd), ("Engine", &engine, dockerd)];
     servers.iter().for_each(|(_, machine, _)| populate(machine));
 
     // Measure each command on both servers.
@@ -131,7 +132,8 @@ fn commands_on_a_large_swarm() {
     let list = requests("/services?status=true", 20);
     print_latency("service list with task counts", &pair, &list);
 
-    // Measure the cost of clients that wait for a service to converge.
+    // Measure the cost of ten clients that wait for a service to converge. They wait forever,
+    // because the node is drained. The CPU time is the average over ten seconds.
     let scale =
         |number| Background::start(&pair, &format!("exec docker service scale s{number}=10"));
     let clients: Vec<_> = (0..10).map(scale).collect();
@@ -139,8 +141,9 @@ fn commands_on_a_large_swarm() {
     println!("ten clients showing progress: server CPU {cpu:.0?} per second");
     drop(clients);
 
-    // `docker stack rm --detach=false` repeats this request until the tasks have stopped. Measure
-    // how that delays other clients, and check that it causes no election.
+    // `docker stack rm --detach=false` repeats this request for the tasks of a stack until they
+    // have stopped. Send it without end, measure how that delays other clients, and check that it
+    // causes no election.
     let tasks = r#"/tasks?filters=%7B"label":%5B"com.docker.stack.namespace=g1"%5D%7D"#;
     let term = |pair: &mut Machine| pair.swarmd().ctl_json(&["cluster", "status"])["term"].clone();
     let term_before = term(&mut pair);

@@ -162,6 +162,8 @@ pub fn scale(manager: &Swarmd, replicas: usize) {
 mod slow {
     use super::*;
 
+    /// A Docker Engine that is a worker finds each new leader in time. It is never marked down, and
+    /// its containers keep running.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn engine_survives_manager_failover() {
@@ -177,7 +179,7 @@ mod slow {
         let token = managers[token_source].token("worker");
         let id = join(&engine, &token, &managers[join_target]);
 
-        // It runs three containers.
+        // The Engine runs three containers.
         let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
         let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
         managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
@@ -215,7 +217,7 @@ mod slow {
             assert_within(*time, READY_AGAIN_WITHIN);
         }
 
-        // The Engine receives assignments from the new leader.
+        // The new leader can assign a fourth task to the Engine, which keeps the first three.
         let old_containers = engine.running_containers();
         scale(&managers[0], 4);
         let current = engine.wait_running(4, TIMEOUT);
@@ -224,7 +226,7 @@ mod slow {
             "{old_containers:?} {current:?}"
         );
 
-        // It was never marked down. A new leader shows a node as UNKNOWN until it registers.
+        // The Engine was never marked down. A new leader shows it as UNKNOWN until it registers.
         let states = monitor.states();
         let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
         assert!(states.iter().all(is_up), "{states:?}");

@@ -31,13 +31,15 @@ const SPECS: &str = "(docker service inspect shop_web -f '{{json .Spec}}'
     ) | sed -E 's/\"[0-9a-z]{25}\"/ID/g'";
 const SECRET: &str = "docker exec $(docker ps -q) cat /run/secrets/key";
 
+/// The history is replicated, so it survives the loss of the leader. It names the user who removed
+/// a stack, and can restore that stack. A later rollback is notified exactly once.
 #[test]
 fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     if !engine_available() {
         return;
     }
 
-    // Three managers send their notifications to one file, and run a stack.
+    // Three managers, on host1 to host3, send their notifications to one file.
     let lan = Lan::new();
     let inbox = tempfile::NamedTempFile::new().unwrap();
     let inbox = inbox.path().display().to_string();
@@ -52,12 +54,14 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     second.join(&leader, "manager");
     third.join(&leader, "manager");
     leader.wait_output("swarmctl cluster status | grep -c '3 of 3 reachable'", "1");
+
+    // Deploy the stack `shop`, whose one task runs on host2 and has a secret.
     second.sh(DEPLOY);
     second.wait_output(SECRET, "needle-value");
     let specs = second.sh(SPECS);
 
-    // Remove the stack through the proxy and a follower, with a header that claims another user.
-    // Then lose the leader.
+    // Remove the stack through a follower's Docker socket, as the Unix user `nobody` but with a
+    // header that claims another user. Then lose the leader.
     let socket = third.socket().display().to_string();
     third.sh(&format!(
         r#"cd "$STATE/.."; chmod 755 .; chmod 666 {socket}
@@ -90,14 +94,15 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     second.wait_output(SECRET, "needle-value");
     assert_eq!(second.sh(SPECS), specs);
 
-    // An automatic rollback is notified once.
+    // An update to a missing entrypoint is rolled back, which sends one notification.
     second.sh(
         "docker service update -d --update-failure-action rollback --entrypoint /missing shop_web",
     );
     let rollbacks = format!("grep -c 'ROLLBACK: the update of service shop_web' {inbox}");
     second.wait_output(&rollbacks, "1");
 
-    // The last manager reports itself that it is cut off, and does not repeat the rollback.
+    // The last manager sends a notification that it is cut off, and does not repeat the one about
+    // the rollback.
     third.power_off();
     let sender = format!("grep 'CRITICAL manager_cut_off' {inbox} | tail -1 | jq -r .manager");
     second.wait_output(&sender, "host2");

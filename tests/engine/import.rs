@@ -138,6 +138,9 @@ mod slow {
         }
     }
 
+    /// `swarm-db import-docker --in-place` turns one Engine manager into a pair (`swarmd` in front
+    /// of that Engine). The imported member votes, stores writes and can lead the other two
+    /// Engines.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn in_place_import_replaces_one_of_three_managers() {
@@ -152,6 +155,8 @@ mod slow {
         let third = join(&lan, &first, "manager");
         let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
         wait_output(&third, count_reachable, "3");
+
+        // Make them take raft snapshots often, and give the third node a label to find it by.
         first
             .engine
             .docker(&["swarm", "update", "--snapshot-interval=5"]);
@@ -171,8 +176,8 @@ mod slow {
             grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
         wait_output(&first, node_query, "2");
 
-        // If the Engine's node is removed and joins again, it must not copy the drain from
-        // `swarmd`.
+        // Remove the Engine's node while `swarmd` is stopped. When that node joins again, it must
+        // not copy the drain from the node of `swarmd`.
         let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
         pair.swarmd().stop();
         pair.engine.docker(&["swarm", "leave"]);
@@ -182,8 +187,7 @@ mod slow {
         wait_output(&first, node_query, "2");
         wait_output(&first, count_reachable, "3");
 
-        // With `second` down, this write needs the imported member's acknowledgment. Once `first`
-        // is down instead, only the imported member has the write and can be elected.
+        // With `second` down, this write needs the imported member's acknowledgment.
         second.engine.stop();
         let list = "docker config ls --format '{{.Name}}'";
         wait_output(
@@ -191,6 +195,8 @@ mod slow {
             &format!("echo | docker config create after - >&2 || true; {list}"),
             "after",
         );
+
+        // With `first` down instead, only the imported member has the write and can be elected.
         first.engine.stop();
         second.engine.restart();
         wait_output(&second, list, "after");

@@ -11,13 +11,16 @@ const NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
 const DATA_ROOT: &str = "docker info -f {{.DockerRootDir}}";
 const CONTAINERS: &str = "docker ps -q | wc -l";
 
+/// A swarm's only server is replaced from a backup and a copy of its volumes. The new server has
+/// another hostname and address but is the same node, so no service needs to be changed.
 #[test]
 fn new_server_at_another_address_runs_every_service() {
     if !engine_available() {
         return;
     }
 
-    // The old server has three databases, a service pinned to its node ID, and an overlay.
+    // The old server is host1 at 192.0.2.1. Its five services are three databases with different
+    // constraints, one that is pinned to the node's ID, and one on an overlay network.
     let lan = Lan::new();
     let mut old = Machine::start(&lan, Setup::Pair);
     old.sh("docker swarm init --advertise-addr 192.0.2.1 --listen-addr 192.0.2.1");
@@ -42,7 +45,7 @@ fn new_server_at_another_address_runs_every_service() {
     );
     let backup = old.sh(BACK_UP);
 
-    // Copy the volumes and restore the backup. Nothing starts while the old server runs.
+    // Copy the volumes to host2 and restore the backup. Nothing starts while the old server runs.
     let mut new = Machine::start(&lan, Setup::Pair);
     let old_root = old.sh(DATA_ROOT);
     new.sh(&format!(
@@ -55,17 +58,19 @@ fn new_server_at_another_address_runs_every_service() {
     );
     assert_eq!(new.sh(CONTAINERS), "0");
 
-    // Once that is off, the new server resumes, and all five services run with their data.
+    // Once the old server is off, the new one resumes, and reports the data of the three databases.
     old.power_off();
     let report = "swarmctl cluster resume --dry-run";
     new.wait_output(&format!("{report} | grep 'still runs' | wc -l"), "0");
     let output = new.sh("swarmctl cluster resume --yes");
     assert_contains(&output, "The old host must be off");
     assert_eq!(output.matches("data on node host2").count(), 3, "{output}");
+
+    // All five services run, and each database has its file.
     new.wait_output(CONTAINERS, "5");
     new.sh("for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) ls /data/$db; done");
 
-    // It is the same node under a new hostname, and the home of all volumes.
+    // It is the same node under a new hostname, and no volume is recorded on the old host.
     let volumes = new.sh("swarmctl volume ls --format json");
     assert!(!volumes.contains("host1"), "{volumes}");
     let nodes = new.sh("docker node ls --format '{{.ID}} {{.Hostname}} {{.Availability}}'");

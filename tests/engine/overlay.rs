@@ -242,6 +242,8 @@ mod slow {
         (2..=3).for_each(restore_after_rotations);
     }
 
+    /// The leader rotates the keys with which the Engines encrypt their gossip. Overlay traffic and
+    /// service discovery must keep working through two rotations under different leaders.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn traffic_survives_leader_kill_and_key_rotations() {
@@ -273,9 +275,12 @@ mod slow {
         start_client(&client_engine);
         create_web_service(&managers[0], "web", &hosts[1], "vip");
         assert_serves(&client_engine, "tasks.web", "web");
-        // The task's address and the service's VIP.
+
+        // Note the task's address, the service's VIP and the server's container.
         let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
-        let (before, containers) = (addresses(), server_engine.running_containers());
+        let addresses_before = addresses();
+        let [task_address, _] = &addresses_before;
+        let containers = server_engine.running_containers();
 
         // Sets the managers' clocks `hours` ahead and sends HTTP requests until the network keys
         // rotate. Returns the leader's index in `managers`.
@@ -284,7 +289,7 @@ mod slow {
                 .iter()
                 .for_each(|node| node.set_clock(hours * 3600));
             wait_for("a key rotation", TIMEOUT, || {
-                assert_eq!(http_get(&client_engine, &before[0]).unwrap(), "web");
+                assert_eq!(http_get(&client_engine, task_address).unwrap(), "web");
                 let has_rotated = |node: &mut Swarmd| {
                     node.read_log()
                         .iter()
@@ -311,7 +316,7 @@ mod slow {
         assert_serves(&client_engine, "second", "second");
 
         // The first service has kept its addresses and its container throughout.
-        assert_eq!(addresses(), before);
+        assert_eq!(addresses(), addresses_before);
         assert!(server_engine.running_containers().contains(&containers[0]));
     }
 }

@@ -223,6 +223,8 @@ fn pairing_completes_after_a_crash() {
     assert_eq!(pair.sh("docker service ps -q workers"), "");
 }
 
+/// A container that bind-mounts the Docker socket, as Traefik does, keeps the old inode if swarmd
+/// binds a new socket. Its task must then be replaced, but not if the socket has survived.
 #[test]
 fn mounted_socket_works_after_a_restart() {
     if !engine_available() {
@@ -262,7 +264,8 @@ fn mounted_socket_works_after_a_restart() {
     };
     let before = containers(&pair);
 
-    // Restarts swarmd, waits until the client's socket works, and returns the containers.
+    // Restarts swarmd, waits until the socket in the client's container lists both services, and
+    // returns the containers of `client` and `other`.
     let restart = |pair: &mut Machine| {
         pair.swarmd().kill();
         pair.swarmd().start_and_wait_ready();
@@ -285,9 +288,10 @@ fn mounted_socket_works_after_a_restart() {
     drop(listener);
     std::fs::remove_file(&socket).unwrap();
     pair.swarmd().env.clear();
-    let after = restart(&mut pair);
-    assert_ne!(after[0], before[0], "the container of `client`");
-    assert_eq!(after[1], before[1], "the container of `other`");
+    let [client_before, other_before] = before;
+    let [client_after, other_after] = restart(&mut pair);
+    assert_ne!(client_after, client_before);
+    assert_eq!(other_after, other_before);
 
     // A container that belongs to no service is only named in a warning.
     let warning = "container plain mounts a former Docker socket";

@@ -10,17 +10,22 @@ const VOLUMES_DIR: &str = "echo $(docker info -f {{.DockerRootDir}})/volumes";
 /// Prints the services that have a container, whether or not it has started.
 const PREPARED: &str = "docker ps -a --format {{.Names}} | cut -d. -f1 | sort | xargs";
 
+/// A backup has no volumes. After a restore on a new host, a service whose volume is missing or
+/// empty must not start without its data. It waits until the operator accepts the volume.
 #[test]
 fn service_waits_for_a_volume_that_was_not_copied() {
     if !engine_available() {
         return;
     }
 
-    // Back up a host whose services are named after what will happen to their volumes.
+    // Start the old host. It leaves port 2377 free, because the test ends with a revert, which
+    // hands the swarm back to Docker's own manager.
     let lan = Lan::new();
     let mut old = Machine::start(&lan, Setup::Pair);
-    // After a revert, the Engine needs the default port.
     old.sh("docker swarm init --listen-addr 0.0.0.0:2378");
+
+    // Four services are named after what will happen to their volumes. Of two more, `reader` also
+    // mounts the volume `late`, and `plain` has none.
     for (name, flags) in [
         ("copied", ""),
         ("removed", ""),
@@ -33,9 +38,12 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     old.create_service("reader", "--mode global --mount src=late,dst=/data,ro");
     old.create_service("plain", "");
     old.wait_output("docker service ls | grep -c 1/1", "6");
+
+    // Give each volume a file, an owner and a mode. Then back up the host and turn it off.
     let from = old.sh(VOLUMES_DIR);
     old.sh(&format!(
-        "for dir in {from}/*/_data; do echo rows >$dir/table; chown 70:70 $dir; chmod 700 $dir; done"
+        "for dir in {from}/*/_data; do \
+         echo rows >$dir/table; chown 70:70 $dir; chmod 700 $dir; done"
     ));
     let backup = old.sh(BACK_UP);
     old.power_off();
@@ -68,7 +76,7 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     new.wait_output(PREPARED, "copied plain");
     new.sh(&format!("test ! -e {to}/late"));
 
-    // The others say what they wait for. Doctor reports three findings.
+    // The others say what they wait for. Doctor reports all three: `late`, `reader` and `empty`.
     let wait = "waits for volume late, which is absent or empty";
     for command in ["docker service ps --no-trunc", "swarmctl service explain"] {
         new.wait_contains(&format!("{command} late || true"), wait);
@@ -87,13 +95,15 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         "volume typo",
     );
 
-    // The files of `late` are there while another service starts, but may be incomplete.
+    // Copy `late`, but accept only `empty`, which becomes the third running service. `late` keeps
+    // waiting although its files are there, because the copy may be incomplete.
     new.sh(&format!("cp -a {from}/late {to}"));
     new.sh("swarmctl volume accept --allow-empty empty");
     new.wait_output("docker service ls | grep -c 1/1", "3");
     assert_eq!(new.sh(PREPARED), "copied empty plain");
 
-    // Once accepted, `late` starts with its data. So does a new service on the volume `newer`.
+    // Once accepted, `late` starts with its data, and `reader` starts too. A new service finds its
+    // data in the volume `newer`, which makes six running services.
     new.sh("swarmctl volume accept late");
     assert_has_data("late");
     new.create_service("newer", "--user 70 --mount src=newer,dst=/data");

@@ -77,6 +77,9 @@ mod slow {
         assert_eq!(manager_count(), "2");
     }
 
+    /// In a raft group that a Docker Engine leads, a `swarmd` that is killed during its join
+    /// completes the join when restarted. But it cannot discard its log and rejoin, which needs a
+    /// new raft ID.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
@@ -131,7 +134,8 @@ mod slow {
         let saved = clone_node(&third);
         let join_flags = std::mem::take(&mut third.flags);
         for (via, flags) in [(None, join_flags.clone()), (Some(&second), Vec::new())] {
-            // Only `swarm-db rejoin` excludes the other managers that the node has saved.
+            // `via` is passed to `swarm-db rejoin` rather than as a flag, because only that command
+            // excludes the other managers that the node has saved.
             rejoin(&third, via);
             third.flags = flags;
             third.spawn();
@@ -139,7 +143,7 @@ mod slow {
             assert!(!third.wait_exit().success());
         }
 
-        // With its earlier state, the node is a member again.
+        // With its state from before the rejoin, the node is a member again.
         std::fs::remove_dir_all(third.state_dir()).unwrap();
         std::fs::rename(saved.state_dir(), third.state_dir()).unwrap();
         third.flags = join_flags;

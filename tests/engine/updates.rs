@@ -100,7 +100,8 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     assert_eq!(mounted_value(), "good-2");
 }
 
-/// Covers both update orders, a missing image, and a passing and a failing health check.
+/// A rolling update replaces an Engine's containers in the configured order. If the image is
+/// missing or the health check fails, the update takes the configured failure action.
 #[test]
 fn containers_are_updated_and_rolled_back() {
     if !engine_available() {
@@ -154,6 +155,8 @@ fn containers_are_updated_and_rolled_back() {
         error.contains("the update was rolled back") && error.contains("missing"),
         "{error}"
     );
+
+    // The containers from before that update still run, and the service is listed as rolled back.
     wait_for("only the old containers run", TIMEOUT, || {
         let running = engine.running_containers();
         if running == before {
@@ -162,11 +165,11 @@ fn containers_are_updated_and_rolled_back() {
             Err(format!("{running:?} instead of {before:?}"))
         }
     });
-
     let services = manager.ctl_json(&["service", "ls"]);
     assert_eq!(services[0]["update"], "rolled back");
 
-    // A task is running only once healthy. An unhealthy one pauses the update.
+    // A task counts as running only once it is healthy. An update with a passing health check
+    // completes, and one with a failing check is paused.
     update(&["--health-cmd=true", "--health-interval=1s"]);
     let failing_health_check = [
         "--health-cmd=exit 1",

@@ -16,6 +16,8 @@ const DEPLOY: &str =
     "docker -H unix://$PWD/deploy.sock stack deploy --resolve-image never -c stack.yml shop";
 const WEB_CONTAINER: &str = "docker ps -q -f label=com.docker.swarm.service.name=shop_web";
 
+/// A template such as `PGPASSWORD={{secret "db"}}` puts a secret into an environment variable. A
+/// PostgreSQL login proves that the value arrives intact, and no API response or log may show it.
 #[test]
 fn client_logs_in_with_a_password_that_no_answer_shows() {
     if !engine_available() || !postgres::available() {
@@ -31,7 +33,7 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     let dir = shared.path().display();
     let tar = postgres::write_tar(shared.path());
 
-    // A pair with a socket for each role has a worker.
+    // Start a manager with extra Docker sockets for the roles `view` and `deploy`, and a worker.
     let lan = Lan::new();
     let mut manager = Machine::prepare(&lan, Setup::Pair);
     manager.swarmd().flags.extend([
@@ -59,7 +61,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         manager.wait_output(&script, &expected);
     };
 
-    // A service, its release command and a job log in.
+    // Deploy the stack and wait until its database is healthy. Then a service, its release command
+    // and a job all log in.
     write("password", PASSWORD);
     write_key("v1");
     manager.sh(&set_rack("r1"));
@@ -70,32 +73,37 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         wait_login(&manager, service, "v1", "r1");
     }
 
-    // A new leader sends the task again, with another label. A new task gets that label, but the
-    // running container is not replaced.
+    // Change the node's label and restart the manager, which sends the running task again.
     let container = worker.sh(WEB_CONTAINER);
     manager.sh(&set_rack("r2"));
     manager.swarmd().stop();
     let mut logs = manager.swarmd().read_log().join("\n");
     pair::spawn(manager.swarmd());
-    // The key ends in a newline on purpose, so this update also prints a warning.
+
+    // The job's next task gets the new label, but the running container is not replaced. The key
+    // ends in a newline on purpose, so this update also prints a warning.
     manager.wait_output("docker service update -d --force report", "report");
     wait_login(&manager, "report", "v1", "r2");
     assert_eq!(worker.sh(WEB_CONTAINER), container);
     assert_eq!(manager.sh("docker service ps -q shop_web | wc -l"), "1");
 
-    // A secret with a NUL byte is refused. A valid change rolls out, and rolls back.
+    // A secret with a NUL byte is refused, because a variable cannot hold one.
     write_key("\0");
     let refusal = manager.try_sh(&in_dir(DEPLOY)).unwrap_err();
     assert_contains(&refusal, "environment variable KEY");
+
+    // A valid change of the secret rolls out.
     write_key("v2");
     manager.sh(&in_dir(DEPLOY));
     wait_login(&manager, "shop_web", "v2", "r2");
-    // An earlier rollback could keep the old container, which would not log in again.
+
+    // A rollback restores the first version. Wait until the old container is gone: an earlier
+    // rollback could keep it, and it would not log in again.
     worker.wait_output(&format!("docker ps -q -f id={container}"), "");
     manager.sh("docker service rollback -d shop_web");
     wait_login(&manager, "shop_web", "v1", "r2");
 
-    // No answer or log has the password.
+    // The responses show the template, but neither they nor any log has the password.
     let answers = manager.sh(&in_dir("sh -e read-everything 2>&1"));
     assert_contains(&answers, "PGPASSWORD={{secret");
     logs += &manager.swarmd().read_log().join("\n");
@@ -103,7 +111,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         assert_eq!(text.lines().find(|line| line.contains(MARKER)), None);
     }
 
-    // The templates allow a downgrade, but no revert to Docker.
+    // The templates allow a downgrade of swarmd. They prevent a revert to Docker's own manager,
+    // whose refusal names the three services that use them.
     assert_contains(&manager.sh("swarmctl cluster check-downgrade"), "can run");
     manager.assert_fails(
         "swarmctl migrate plan --revert",

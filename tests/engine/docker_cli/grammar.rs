@@ -131,6 +131,8 @@ fn normalize(value: &mut Value) {
     });
 }
 
+/// `swarmctl` can replace the docker CLI: the same command line stores the same spec, and prints
+/// the same columns.
 #[test]
 fn swarmctl_and_docker_produce_equal_specs_and_columns() {
     if !engine_available() {
@@ -140,8 +142,8 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
     // Each CLI gets a manager of its own.
     let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);
 
-    // Each line of `COMMANDS` must store the same spec through both CLIs. An update applies to the
-    // service that was created last.
+    // Each line of `COMMANDS` must store the same spec through both CLIs. The services are named
+    // after their line (s00 is the first), and an update applies to the one that was created last.
     let (mut service, mut differences) = (String::new(), String::new());
     let lines = COMMANDS
         .lines()
