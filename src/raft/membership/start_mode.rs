@@ -434,133 +434,356 @@ fn find_opaque_obstacle(
 #[cfg(test)]
 mod tests {
     use super::RaftData::{Corrupt, Empty, Intact};
+    use super::StartError::{
+        AmbiguousJoin, ClusterAlive, Duplicate, EngineQuorum, LeftBehind, NodeRemoved,
+        NothingToRecover, Outdated, PeerDiskFull, PeerLocked, PeerUntrusted, Restored, Rival,
+    };
+    use super::StartMode::{Bootstrap, Force, Join, Resume, Wait};
     use super::*;
 
-    #[test]
-    #[rustfmt::skip]
-    fn start_table() {
-        let at = |index| LogPosition { index, term: 2 };
-        let log = LocalLog { epoch: 7, raft_id: 5, last: at(10), other_members: 2, ..Default::default() };
+    // The epoch, raft ID and last index of the starting manager.
+    const OWN_EPOCH: u64 = 7;
+    const OWN_ID: u64 = 5;
+    const OWN_LAST: u64 = 10;
 
-        // Local data. A drill is a backup that is started at a new address.
-        let member = Intact(log);
-        let sole = Intact(LocalLog { other_members: 0, ..log });
-        let restored = Intact(LocalLog { restored: true, ..log });
-        let drill = Intact(LocalLog { restored: true, new_address: true, ..log });
+    // The operator's requests. A plain start asks for no recovery.
+    const PLAIN: Option<RecoveryRequest> = None;
+    const FLAG: Option<RecoveryRequest> = Some(RecoveryRequest::Flag);
+    const COMMAND: Option<RecoveryRequest> = Some(RecoveryRequest::Command);
 
-        let addr = || "m2:2377".to_owned();
-        // Peers. `idle` has no leader and `live` has one. `stale` still names the starting manager
-        // as leader, `copy` has that manager's raft ID, and `denies` reports its node as removed.
-        let idle = PeerReport { addr: addr(), epoch: Epoch::new(7), raft_id: 2, ..Default::default() };
-        let live = PeerReport { leader: Some(2), ..idle.clone() };
-        let longer = PeerReport { last: at(11), ..idle.clone() };
-        let later_term = PeerReport { last: LogPosition { index: 3, term: 3 }, ..idle.clone() };
-        let grown = PeerReport { last: at(11), ..live.clone() };
-        let stale = PeerReport { leader: Some(5), ..idle.clone() };
-        let copy = PeerReport { raft_id: 5, ..stale.clone() };
-        let successor = PeerReport { epoch: Epoch::new(7).fork(8, &[]), ..live.clone() };
-        let idle_successor = PeerReport { leader: None, ..successor.clone() };
-        let unrelated = PeerReport { epoch: Epoch::new(9), ..live.clone() };
-        let fenced = PeerReport { epoch: Epoch::new(6), ..longer.clone() };
-        let denies = PeerReport { removal: Removal::Node, ..idle.clone() };
-        let foreign_denies = PeerReport { epoch: Epoch::new(8), ..denies.clone() };
+    // The election timeouts for which a start waits before it decides: not at all, for its peers to
+    // respond, for a running majority to elect a leader, for a rival to yield, or without limit.
+    const AT_ONCE: u32 = 0;
+    const AFTER_PROBES: u32 = 2;
+    const AFTER_ELECTION: u32 = 4;
+    const AFTER_RIVAL: u32 = 10;
+    const NEVER: u32 = 99;
 
-        // Responses. `rival` takes the last index and the raft ID of another recovering manager.
-        let peers = |peers: &[&PeerReport]| Responses { peers: peers.iter().copied().cloned().collect(), ..Default::default() };
-        let opaque = |peer, others: &[&PeerReport]| Responses { opaque: [(addr(), peer)].into(), ..peers(others) };
-        let rival = |index, raft_id| Responses { rivals: vec![PeerReport { last: at(index), raft_id, ..idle.clone() }], ..Default::default() };
+    /// A recovery that fences the old cluster, and one that runs beside it.
+    const FORCED: StartMode = Force { detached: false };
+    const DETACHED: StartMode = Force { detached: true };
 
-        // Requests and results. `plain` is a start that asks for no recovery.
-        let (plain, flag, command) = (None, Some(RecoveryRequest::Flag), Some(RecoveryRequest::Command));
-        // A detached recovery does not fence the live cluster.
-        let force = |detached| Ok(StartMode::Force { detached });
-        let resume = || Ok(StartMode::Resume);
-        let error = |error: fn(String) -> StartError| Err(error(addr()));
+    /// A manager that starts with this data and this request.
+    struct Start(RaftData, Option<RecoveryRequest>);
 
-        // Local data, request, responses, the election timeouts for which the start waits, result.
-        // A recovery waits 2 for its peers to respond, 4 for a running majority to elect a leader,
-        // and 10 for a rival with an earlier log to yield. A rival that is still opening its data
-        // has the raft ID 0, and is awaited without limit.
-        let table = [
-            // A manager without usable data.
-            (Empty,    plain,   peers(&[]),                         0, Ok(StartMode::Join(None))),
-            (Empty,    plain,   peers(&[&denies]),                  0, error(StartError::NodeRemoved)),
-            (Empty,    plain,   peers(&[&successor, &idle]),        0, Ok(StartMode::Join(None))),
-            (Empty,    plain,   peers(&[&successor, &live]),        0, Err(StartError::AmbiguousJoin(addr(), addr()))),
-            (Empty,    flag,    peers(&[]),                         0, Err(StartError::NothingToRecover)),
-            (Corrupt,  plain,   peers(&[&live]),                    0, Err(StartError::Corrupt { has_peers: true })),
-            (Corrupt,  flag,    peers(&[]),                         0, Err(StartError::Corrupt { has_peers: false })),
-
-            // An ordinary restart. It believes a removal only from its own epoch, and only if no
-            // peer there has a leader, since the removal may have been undone.
-            (member,   plain,   peers(&[]),                         0, resume()),
-            (member,   plain,   peers(&[&copy]),                    0, error(StartError::Duplicate)),
-            (member,   plain,   peers(&[&successor, &idle]),        0, resume()),
-            (member,   plain,   peers(&[&idle_successor]),          0, resume()),
-            (member,   plain,   peers(&[&unrelated]),               0, resume()),
-            (member,   plain,   peers(&[&denies]),                  0, error(StartError::NodeRemoved)),
-            (member,   plain,   peers(&[&denies, &live]),           0, resume()),
-            (member,   plain,   peers(&[&foreign_denies]),          0, resume()),
-            (member,   plain,   rival(11, 2),                       0, resume()),
-
-            // A forced recovery. It is refused if one on a peer would keep more writes.
-            (member,   flag,    peers(&[]),                         2, force(false)),
-            (member,   flag,    peers(&[&idle, &stale]),            4, force(false)),
-            (member,   flag,    peers(&[&longer]),                  2, error(StartError::Outdated)),
-            (member,   flag,    peers(&[&later_term]),              2, error(StartError::Outdated)),
-            // The flag may have been left in a unit file, so a live cluster is simply resumed.
-            (member,   flag,    peers(&[&live]),                    2, resume()),
-            (member,   command, peers(&[&live]),                    2, error(StartError::ClusterAlive)),
-            (member,   flag,    peers(&[&copy]),                    2, error(StartError::Duplicate)),
-            (member,   flag,    peers(&[&successor]),               2, error(StartError::LeftBehind)),
-            (member,   command, peers(&[&idle_successor]),          2, error(StartError::LeftBehind)),
-            (member,   command, peers(&[&unrelated]),               2, error(StartError::LeftBehind)),
-            (member,   command, peers(&[&fenced, &fenced]),         2, force(false)),
-            // A recovery must not revive a node that any epoch has removed.
-            (member,   flag,    peers(&[&foreign_denies]),          0, error(StartError::NodeRemoved)),
-            // Rivals are ranked by their logs, then by raft ID. 99 stands for no limit.
-            (member,   flag,    rival(11, 2),                       0, error(StartError::Rival)),
-            (member,   flag,    rival(10, 5),                       0, error(StartError::Rival)),
-            (member,   flag,    rival(10, 4),                      10, error(StartError::Rival)),
-            (member,   flag,    rival(9, 6),                       10, error(StartError::Rival)),
-            (member,   flag,    rival(0, 0),                       99, Ok(StartMode::Wait)),
-            // Engines report no leader, so they are assumed to have one if a quorum is running.
-            (member,   flag,    opaque(OpaquePeer::Engine, &[]),    2, force(false)),
-            (member,   flag,    opaque(OpaquePeer::Engine, &[&idle]), 2, error(StartError::EngineQuorum)),
-            (member,   flag,    opaque(OpaquePeer::Locked, &[]),    2, error(StartError::PeerLocked)),
-            (member,   flag,    opaque(OpaquePeer::DiskFull, &[]),  2, error(StartError::PeerDiskFull)),
-            (member,   flag,    opaque(OpaquePeer::Untrusted, &[]), 2, error(StartError::PeerUntrusted)),
-
-            // The only member of its group. If that has since grown, it would be a second leader.
-            (sole,     command, peers(&[]),                         0, force(false)),
-            (sole,     plain,   peers(&[&successor]),               0, resume()),
-            (sole,     plain,   peers(&[&grown]),                   0, error(StartError::LeftBehind)),
-            (sole,     flag,    peers(&[&grown]),                   2, error(StartError::LeftBehind)),
-            (sole,     plain,   peers(&[&live, &longer]),           0, resume()),
-
-            // A restored backup. Only a drill may run beside its live cluster.
-            (restored, plain,   peers(&[]),                         0, Err(StartError::Restored)),
-            (restored, flag,    peers(&[]),                         2, force(false)),
-            (restored, flag,    peers(&[&live]),                    2, error(StartError::LeftBehind)),
-            (drill,    flag,    peers(&[]),                         2, force(false)),
-            (drill,    flag,    peers(&[&live]),                    2, force(true)),
-            (drill,    flag,    opaque(OpaquePeer::Locked, &[]),    2, force(true)),
-        ];
-
-        // Each start waits for exactly its time, and then gives its result.
-        let election_timeout = Duration::from_secs(1);
-        for (data, request, responses, wait, expected) in table {
-            for timeouts_waited in 0..=wait {
-                let facts = StartFacts { request, data, responses: &responses, waited: election_timeout * timeouts_waited, election_timeout, can_bootstrap: false, rejoin_addr: None };
-                let expected = if timeouts_waited < wait { &Ok(StartMode::Wait) } else { &expected };
-                assert_eq!(&choose(&facts), expected, "{facts:?}");
+    impl Start {
+        fn facts<'a>(&self, responses: &'a Responses) -> StartFacts<'a> {
+            StartFacts {
+                data: self.0,
+                request: self.1,
+                responses,
+                waited: Duration::ZERO,
+                election_timeout: Duration::from_secs(1),
+                can_bootstrap: false,
+                rejoin_addr: None,
             }
         }
 
-        // An empty manager that may create a cluster does so, unless it was told to rejoin.
-        let responses = &peers(&[&successor, &live]);
-        let facts = StartFacts { request: plain, data: Empty, responses, waited: Duration::ZERO, election_timeout, can_bootstrap: true, rejoin_addr: None };
-        assert_eq!(choose(&facts), Ok(StartMode::Bootstrap));
-        assert_eq!(choose(&StartFacts { rejoin_addr: Some(&addr()), ..facts }), Ok(StartMode::Join(Some(addr()))));
+        /// Checks that the start waits for exactly `wait` election timeouts, and then decides.
+        #[track_caller]
+        fn check(&self, responses: Responses, wait: u32, expected: Result<StartMode, StartError>) {
+            let mut facts = self.facts(&responses);
+            for _ in 0..wait {
+                assert_eq!(choose(&facts), Ok(Wait), "{facts:?}");
+                facts.waited += facts.election_timeout;
+            }
+            assert_eq!(choose(&facts), expected, "{facts:?}");
+        }
+    }
+
+    /// Returns the address of every peer.
+    fn addr() -> String {
+        "m2:2377".to_owned()
+    }
+
+    fn at(index: u64) -> LogPosition {
+        LogPosition { index, term: 2 }
+    }
+
+    /// Returns the log of the starting manager, as one of three members.
+    fn own_log() -> LocalLog {
+        LocalLog {
+            epoch: OWN_EPOCH,
+            raft_id: OWN_ID,
+            last: at(OWN_LAST),
+            other_members: 2,
+            ..Default::default()
+        }
+    }
+
+    /// Returns another member of the same epoch, which has no leader.
+    fn idle() -> PeerReport {
+        PeerReport {
+            addr: addr(),
+            epoch: Epoch::new(OWN_EPOCH),
+            raft_id: 2,
+            ..Default::default()
+        }
+    }
+
+    /// Returns another member of the same epoch, which is its leader.
+    fn live() -> PeerReport {
+        PeerReport {
+            leader: Some(2),
+            ..idle()
+        }
+    }
+
+    /// Returns a member that still names the starting manager as its leader.
+    fn stale() -> PeerReport {
+        PeerReport {
+            leader: Some(OWN_ID),
+            ..idle()
+        }
+    }
+
+    /// Returns a leader that has the raft ID of the starting manager.
+    fn copy() -> PeerReport {
+        PeerReport {
+            raft_id: OWN_ID,
+            ..stale()
+        }
+    }
+
+    /// Returns a member that reports the starting manager's node as removed.
+    fn denier() -> PeerReport {
+        PeerReport {
+            removal: Removal::Node,
+            ..idle()
+        }
+    }
+
+    /// Gives a peer one entry more than the starting manager has.
+    fn ahead(peer: PeerReport) -> PeerReport {
+        PeerReport {
+            last: at(OWN_LAST + 1),
+            ..peer
+        }
+    }
+
+    /// Moves a peer to an epoch that a recovery has forked from the starting manager's.
+    fn recovered(peer: PeerReport) -> PeerReport {
+        PeerReport {
+            epoch: Epoch::new(OWN_EPOCH).fork(8, &[]),
+            ..peer
+        }
+    }
+
+    /// Moves a peer to an epoch that does not descend from the starting manager's.
+    fn foreign(peer: PeerReport) -> PeerReport {
+        PeerReport {
+            epoch: Epoch::new(9),
+            ..peer
+        }
+    }
+
+    fn peers<const N: usize>(peers: [PeerReport; N]) -> Responses {
+        Responses {
+            peers: peers.into(),
+            ..Default::default()
+        }
+    }
+
+    fn opaque(peer: OpaquePeer) -> Responses {
+        Responses {
+            opaque: [(addr(), peer)].into(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the response of another manager that is attempting a recovery too.
+    fn rival(last_index: u64, raft_id: u64) -> Responses {
+        let rival = PeerReport {
+            last: at(last_index),
+            raft_id,
+            ..idle()
+        };
+        Responses {
+            rivals: vec![rival],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn empty_manager_joins_unless_it_is_removed_or_the_cluster_is_split() {
+        let start = Start(Empty, PLAIN);
+        start.check(peers([]), AT_ONCE, Ok(Join(None)));
+        start.check(peers([denier()]), AT_ONCE, Err(NodeRemoved(addr())));
+
+        // Two epochs are a split brain only if both have a leader.
+        let one_leader = peers([recovered(live()), idle()]);
+        start.check(one_leader, AT_ONCE, Ok(Join(None)));
+        let two_leaders = peers([recovered(live()), live()]);
+        start.check(two_leaders, AT_ONCE, Err(AmbiguousJoin(addr(), addr())));
+    }
+
+    #[test]
+    fn first_manager_creates_a_cluster_unless_told_to_rejoin() {
+        let (responses, addr) = (peers([recovered(live()), live()]), addr());
+        let mut facts = Start(Empty, PLAIN).facts(&responses);
+        facts.can_bootstrap = true;
+        assert_eq!(choose(&facts), Ok(Bootstrap));
+
+        facts.rejoin_addr = Some(&addr);
+        assert_eq!(choose(&facts), Ok(Join(Some(addr.clone()))));
+    }
+
+    #[test]
+    fn missing_or_corrupt_data_is_never_recovered() {
+        Start(Empty, FLAG).check(peers([]), AT_ONCE, Err(NothingToRecover));
+
+        // The error says whether a peer has responded, because the remedy depends on that.
+        let error = StartError::Corrupt { has_peers: true };
+        Start(Corrupt, PLAIN).check(peers([live()]), AT_ONCE, Err(error));
+        let error = StartError::Corrupt { has_peers: false };
+        Start(Corrupt, FLAG).check(peers([]), AT_ONCE, Err(error));
+    }
+
+    #[test]
+    fn member_resumes_unless_it_is_a_copy_or_removed() {
+        let start = Start(Intact(own_log()), PLAIN);
+        start.check(peers([]), AT_ONCE, Ok(Resume));
+        start.check(peers([copy()]), AT_ONCE, Err(Duplicate(addr())));
+
+        // Neither another epoch nor a recovery in progress keeps a member from resuming.
+        start.check(peers([recovered(live()), idle()]), AT_ONCE, Ok(Resume));
+        start.check(peers([recovered(idle())]), AT_ONCE, Ok(Resume));
+        start.check(peers([foreign(live())]), AT_ONCE, Ok(Resume));
+        start.check(rival(OWN_LAST + 1, 2), AT_ONCE, Ok(Resume));
+
+        // A member believes a removal only from its own epoch, and only if no peer there has a
+        // leader, since the removal may have been undone.
+        start.check(peers([denier()]), AT_ONCE, Err(NodeRemoved(addr())));
+        start.check(peers([denier(), live()]), AT_ONCE, Ok(Resume));
+        start.check(peers([foreign(denier())]), AT_ONCE, Ok(Resume));
+    }
+
+    #[test]
+    fn recovery_proceeds_unless_a_peer_would_keep_more_writes() {
+        let start = Start(Intact(own_log()), FLAG);
+        start.check(peers([]), AFTER_PROBES, Ok(FORCED));
+
+        // Two peers are a majority, so they first get the time to elect a leader.
+        start.check(peers([idle(), stale()]), AFTER_ELECTION, Ok(FORCED));
+
+        // A peer's log is later if it is longer, or if it ends in a later term.
+        start.check(peers([ahead(idle())]), AFTER_PROBES, Err(Outdated(addr())));
+        let last = LogPosition { index: 3, term: 3 };
+        let later_term = PeerReport { last, ..idle() };
+        start.check(peers([later_term]), AFTER_PROBES, Err(Outdated(addr())));
+
+        // The members of an earlier epoch count neither as a majority nor for their logs.
+        let fenced = PeerReport {
+            epoch: Epoch::new(OWN_EPOCH - 1),
+            ..ahead(idle())
+        };
+        let start = Start(Intact(own_log()), COMMAND);
+        start.check(peers([fenced.clone(), fenced]), AFTER_PROBES, Ok(FORCED));
+    }
+
+    #[test]
+    fn recovery_does_not_proceed_beside_a_cluster_that_lives_on() {
+        let flag = Start(Intact(own_log()), FLAG);
+        let command = Start(Intact(own_log()), COMMAND);
+
+        // The flag may have been left in a unit file, so it simply resumes in a live cluster.
+        flag.check(peers([live()]), AFTER_PROBES, Ok(Resume));
+        flag.check(peers([copy()]), AFTER_PROBES, Err(Duplicate(addr())));
+        command.check(peers([live()]), AFTER_PROBES, Err(ClusterAlive(addr())));
+
+        // The cluster also lives on in a successor epoch, or in any epoch that has a leader.
+        let refused = || Err(LeftBehind(addr()));
+        flag.check(peers([recovered(live())]), AFTER_PROBES, refused());
+        command.check(peers([recovered(idle())]), AFTER_PROBES, refused());
+        command.check(peers([foreign(live())]), AFTER_PROBES, refused());
+    }
+
+    #[test]
+    fn recovery_does_not_revive_a_node_that_any_epoch_has_removed() {
+        let responses = peers([foreign(denier())]);
+        Start(Intact(own_log()), FLAG).check(responses, AT_ONCE, Err(NodeRemoved(addr())));
+    }
+
+    #[test]
+    fn rival_recoveries_are_ranked_by_log_and_then_by_raft_id() {
+        let start = Start(Intact(own_log()), FLAG);
+        let refused = || Err(Rival(addr()));
+
+        // A manager that does not outrank its rival gives up.
+        start.check(rival(OWN_LAST + 1, 2), AT_ONCE, refused());
+        start.check(rival(OWN_LAST, OWN_ID), AT_ONCE, refused());
+
+        // A manager that does waits for the rival to yield. These rivals never do.
+        start.check(rival(OWN_LAST, OWN_ID - 1), AFTER_RIVAL, refused());
+        start.check(rival(OWN_LAST - 1, OWN_ID + 1), AFTER_RIVAL, refused());
+
+        // A rival that is still opening its data reports zeros, and cannot be ranked yet.
+        start.check(rival(0, 0), NEVER, Ok(Wait));
+    }
+
+    #[test]
+    fn recovery_is_refused_if_a_peer_with_an_unknown_log_may_still_serve() {
+        use OpaquePeer::{DiskFull, Engine, Locked, Untrusted};
+        let start = Start(Intact(own_log()), FLAG);
+
+        // Engines report no leader, so they are assumed to have one if a quorum is running.
+        start.check(opaque(Engine), AFTER_PROBES, Ok(FORCED));
+        let quorum = Responses {
+            peers: vec![idle()],
+            ..opaque(Engine)
+        };
+        start.check(quorum, AFTER_PROBES, Err(EngineQuorum(addr())));
+
+        // These managers are not lost, so the operator must repair them instead.
+        start.check(opaque(Locked), AFTER_PROBES, Err(PeerLocked(addr())));
+        start.check(opaque(DiskFull), AFTER_PROBES, Err(PeerDiskFull(addr())));
+        start.check(opaque(Untrusted), AFTER_PROBES, Err(PeerUntrusted(addr())));
+    }
+
+    #[test]
+    fn sole_member_starts_unless_its_group_has_grown_since() {
+        let sole = Intact(LocalLog {
+            other_members: 0,
+            ..own_log()
+        });
+        let (plain, flag) = (Start(sole, PLAIN), Start(sole, FLAG));
+
+        // A sole member has no peers to wait for.
+        Start(sole, COMMAND).check(peers([]), AT_ONCE, Ok(FORCED));
+
+        // A peer with a leader and a later log shows that the group has grown. The starting manager
+        // would elect itself, and be a second leader.
+        let grown = || peers([ahead(live())]);
+        plain.check(grown(), AT_ONCE, Err(LeftBehind(addr())));
+        flag.check(grown(), AFTER_PROBES, Err(LeftBehind(addr())));
+
+        // A peer of another epoch does not show that. Nor do two peers, of which one has a leader
+        // and the other a later log.
+        plain.check(peers([recovered(live())]), AT_ONCE, Ok(Resume));
+        plain.check(peers([live(), ahead(idle())]), AT_ONCE, Ok(Resume));
+    }
+
+    #[test]
+    fn restored_backup_runs_beside_its_cluster_only_at_a_new_address() {
+        let log = LocalLog {
+            restored: true,
+            ..own_log()
+        };
+
+        // A backup starts only through a recovery, and only if its cluster is gone.
+        Start(Intact(log), PLAIN).check(peers([]), AT_ONCE, Err(Restored));
+        let restore = Start(Intact(log), FLAG);
+        restore.check(peers([]), AFTER_PROBES, Ok(FORCED));
+        restore.check(peers([live()]), AFTER_PROBES, Err(LeftBehind(addr())));
+
+        // At a new address it may be a restore drill, which must not fence the live cluster.
+        let moved = LocalLog {
+            new_address: true,
+            ..log
+        };
+        let drill = Start(Intact(moved), FLAG);
+        drill.check(peers([]), AFTER_PROBES, Ok(FORCED));
+        drill.check(peers([live()]), AFTER_PROBES, Ok(DETACHED));
+        drill.check(opaque(OpaquePeer::Locked), AFTER_PROBES, Ok(DETACHED));
     }
 }

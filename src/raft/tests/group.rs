@@ -136,49 +136,49 @@ impl Group {
     }
 }
 
+/// A leader that is cut off is replaced. Its committed write survives, and the write that it had in
+/// flight is applied nowhere.
 #[test]
 fn group_replicates_and_survives_leader_loss() {
     let group = Group::of_three();
     let (leader, term) = group.wait_for_leader(None);
     let old_leader_id = leader.member.raft_id();
 
-    // The leader's write reaches every member, and the followers accept none.
+    // The leader's write reaches every member.
     leader.write(term, b"first");
     for node in &group.nodes {
         node.machine.wait_for(b"first");
     }
-    for node in group
-        .nodes
-        .iter()
-        .filter(|node| node.member.raft_id() != old_leader_id)
-    {
+
+    // The followers accept no write, and know who leads.
+    let is_follower = |node: &&TestMember| node.member.raft_id() != old_leader_id;
+    for node in group.nodes.iter().filter(is_follower) {
         assert_eq!(node.propose(term, b"x"), Err(ProposeError::LostLeadership));
-        node.wait_for_role(|role| {
-            (role
-                == Leadership::Follower {
-                    leader: Some(old_leader_id),
-                })
-            .then_some(())
-        });
+        let follower = Leadership::Follower {
+            leader: Some(old_leader_id),
+        };
+        node.wait_for_role(|role| (role == follower).then_some(()));
     }
 
-    // Cut the leader off with a write in flight. The others elect a new one and go on.
+    // Cut the leader off with a write in flight. The others elect a new one.
     group.network.isolated.lock().insert(old_leader_id);
     leader.propose(term, b"cut off").unwrap();
     let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
     assert!(new_term > term);
+
+    // The new leader refuses a write that was prepared in the old term, and accepts one of its own.
     assert_eq!(
         new_leader.propose(term, b"x"),
         Err(ProposeError::LostLeadership)
     );
     new_leader.write(new_term, b"second");
 
-    // Without a quorum the old leader steps down, and its transaction fails.
+    // Without a quorum the old leader steps down. It tells its state machine so, and refuses
+    // further writes.
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
     leader
         .machine
         .wait_for_call(&Call::EndTerm(ProposeError::LostLeadership));
-
     assert_eq!(
         leader.propose(term, b"x"),
         Err(ProposeError::LostLeadership)
@@ -401,66 +401,88 @@ fn try_write(node: &TestMember, term: u64, data: &[u8]) -> bool {
     false
 }
 
+/// A state of the network between five members.
+#[derive(Clone, Copy, PartialEq)]
+enum Partition {
+    /// Up to two random members are isolated, which leaves a quorum.
+    Minority,
+    /// Up to six random links are cut, which may leave no quorum.
+    Links,
+    /// The leader is isolated.
+    Leader,
+    Healed,
+}
+
+impl Partition {
+    /// Replaces the previous partition of the group with this one.
+    fn apply(self, group: &Group, rng: &mut Lcg) {
+        let mut random_member = || 1 + rng.below(5);
+        let (mut isolated, mut cut_links) = (BTreeSet::new(), BTreeSet::new());
+        match self {
+            Partition::Minority => isolated.extend([random_member(), random_member()]),
+            Partition::Links => {
+                cut_links.extend((0..6).map(|_| (random_member(), random_member())))
+            }
+            Partition::Leader => {
+                let mut nodes = group.nodes.iter();
+                let leader = nodes.find(|node| node.member.leadership().borrow().term().is_some());
+                isolated.extend(leader.map(|node| node.member.raft_id()));
+            }
+            Partition::Healed => {}
+        }
+        *group.network.isolated.lock() = isolated;
+        *group.network.cut_links.lock() = cut_links;
+    }
+}
+
+/// Offers writes to every member that claims to lead, until one is acknowledged or the time is up.
+/// Returns the acknowledged writes. Each has its own data, which begins with the `round`.
+fn write_to_all_leaders(group: &Group, round: usize, timeout: Duration) -> Vec<Vec<u8>> {
+    let deadline = std::time::Instant::now() + timeout;
+    let mut acked = Vec::new();
+    let mut attempt = 0;
+    while acked.is_empty() && std::time::Instant::now() < deadline {
+        for node in &group.nodes {
+            let term = node.member.leadership().borrow().term();
+            attempt += 1;
+            let data = format!("{round} {attempt}").into_bytes();
+            if term.is_some_and(|term| try_write(node, term, &data)) {
+                acked.push(data);
+            }
+        }
+        std::thread::yield_now();
+    }
+    acked
+}
+
 /// Writes to every self-declared leader while partitions change. Acknowledged writes must be
 /// applied once, in the same order everywhere.
 #[test]
 fn nothing_acknowledged_is_lost_under_changing_partitions() {
-    // Five members have a short election timeout, so that leaders change quickly.
+    use Partition::{Healed, Leader, Links, Minority};
+
+    // Five members have a short election timeout of 10 ticks, so that leaders change quickly.
     let group = Group::with_election_ticks(5, 10);
-    let mut rng = Lcg(2377);
-    let mut acked_writes = Vec::new();
+    let mut rng = Lcg(/* seed */ 2377);
     let (_, first_term) = group.wait_for_leader(None);
 
-    for round in 0..12 {
-        let mut isolated = BTreeSet::new();
-        let mut cut_links = BTreeSet::new();
-        // In turn: isolate up to two members, cut up to six links, isolate the leader, heal.
-        match round % 4 {
-            0 => isolated.extend([1 + rng.below(5), 1 + rng.below(5)]),
-            1 => cut_links.extend((0..6).map(|_| (1 + rng.below(5), 1 + rng.below(5)))),
-            2 => {
-                let current_leader = group
-                    .nodes
-                    .iter()
-                    .find(|node| node.member.leadership().borrow().term().is_some());
-                isolated.extend(current_leader.map(|node| node.member.raft_id()));
-            }
-            _ => {}
+    // Write under each kind of partition, three times over.
+    let mut acked_writes = Vec::new();
+    let partitions = [Minority, Links, Leader, Healed].repeat(3);
+    for (round, partition) in partitions.into_iter().enumerate() {
+        partition.apply(&group, &mut rng);
+        if partition == Links {
+            // There may be no quorum, so give up early.
+            acked_writes.extend(write_to_all_leaders(&group, round, 30 * TICK));
+        } else {
+            let acked = write_to_all_leaders(&group, round, TIMEOUT);
+            assert!(!acked.is_empty(), "no write succeeded despite a quorum");
+            acked_writes.extend(acked);
         }
-        *group.network.isolated.lock() = isolated;
-        *group.network.cut_links.lock() = cut_links;
-
-        // Isolation leaves a quorum. Cut links may not, so give up early in those rounds.
-        let timeout = match round % 4 {
-            1 => 30 * TICK,
-            _ => TIMEOUT,
-        };
-
-        // Offer a write to every member that claims to lead, until one is acknowledged.
-        let deadline = std::time::Instant::now() + timeout;
-        let before = acked_writes.len();
-        let mut attempt = 0;
-        while acked_writes.len() == before && std::time::Instant::now() < deadline {
-            for node in &group.nodes {
-                let term = node.member.leadership().borrow().term();
-                attempt += 1;
-                let data = format!("{round} {attempt}").into_bytes();
-                if term.is_some_and(|term| try_write(node, term, &data)) {
-                    acked_writes.push(data);
-                }
-            }
-            std::thread::yield_now();
-        }
-        assert!(
-            round % 4 == 1 || acked_writes.len() > before,
-            "no write succeeded despite a quorum"
-        );
     }
 
-    // Heal the network, and wait until a last write has reached every member.
-    group.network.isolated.lock().clear();
-    group.network.cut_links.lock().clear();
-    // Leadership may still move until the group has settled.
+    // The network is now healed. Wait until a last write has reached every member. It may take
+    // several attempts, because leadership can still move.
     let successful_attempt = (0..100).find(|attempt| {
         let (leader, term) = group.wait_for_leader(None);
         try_write(leader, term, format!("settled {attempt}").as_bytes())

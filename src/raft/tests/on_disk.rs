@@ -336,14 +336,14 @@ mod counted {
     /// History reads that race with compaction and purging return correct entries or `Compacted`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn history_reads_race_safely_with_purges() {
-        // Small log files make purges frequent.
+        // Start a manager with log files of 32 KiB, so that it purges old ones often.
         let dir = tempfile::tempdir().unwrap();
         let mut options = RaftStoreOptions::default();
         (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
         let manager = Arc::new(Manager::start_with(dir.path(), &options, |_| {}));
         manager.wait_until_leader().await;
 
-        // Compact the log every 50 entries.
+        // Compact the log every 50 entries, down to the last 100.
         let cluster = Cluster {
             id: "cluster".into(),
             spec: Some(ClusterSpec {
@@ -365,7 +365,8 @@ mod counted {
             .update::<_, StoreError>(|tx| tx.create(cluster));
         created.await.unwrap();
 
-        // One thread keeps reading recent history.
+        // One thread keeps reading recent history. Each read must have exactly the entries that it
+        // asked for, or report that they are gone.
         let should_stop = Arc::new(AtomicBool::new(false));
         let reader = {
             let (manager, should_stop) = (manager.clone(), should_stop.clone());
@@ -401,7 +402,8 @@ mod counted {
             .await;
         should_stop.store(true, Ordering::Relaxed);
 
-        // Both sides of the race must have happened.
+        // The test proves nothing unless some reads have succeeded, and the log has lost its first
+        // entry to a compaction.
         let (successful_reads, compacted_reads) = reader.join().unwrap();
         println!("{successful_reads} times read, {compacted_reads} times already compacted");
         assert!(successful_reads > 0);
@@ -540,9 +542,7 @@ mod integration {
             });
             manager.wait_until_leader().await;
 
-            // Create the objects.
-            let mut batch = manager.store.batch();
-            // Incompressible data.
+            // Each object has 600 random bytes, so that compression cannot hide growth.
             let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
             let object = |number: usize| ConfigObject {
                 id: format!("{number:025}"),
@@ -556,13 +556,16 @@ mod integration {
                 }),
                 ..Default::default()
             };
+
+            // Create the objects.
+            let mut batch = manager.store.batch();
             for number in 0..OBJECTS {
                 let new = object(number);
                 let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
                 created.await.unwrap();
             }
 
-            // Overwrite them in turn.
+            // Overwrite them in turn. An update must carry the stored version, which is in `meta`.
             let started = Instant::now();
             for number in 0..scaled(UPDATES) {
                 let mut changed = object(number % OBJECTS);
@@ -577,16 +580,15 @@ mod integration {
             let elapsed = started.elapsed();
             manager.stop().await;
 
-            // Compare the directory with the size of the live objects.
+            // The directory may hold three times the size of the live objects, plus the allowance.
             let live_bytes = OBJECTS as u64 * object(0).encoded_len() as u64;
-            let (used_bytes, allowed_bytes) = (
-                bytes_on_disk(dir.path()),
-                3 * live_bytes + scale(ALLOWANCE_BYTES),
-            );
+            let allowed_bytes = 3 * live_bytes + scale(ALLOWANCE_BYTES);
+            let used_bytes = bytes_on_disk(dir.path());
             let log_and_db_bytes =
                 ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
             println!(
-                "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; updates took {elapsed:?}"
+                "{used_bytes} bytes of {allowed_bytes} allowed, {live_bytes} live; \
+                 updates took {elapsed:?}"
             );
             assert!(
                 used_bytes <= allowed_bytes,

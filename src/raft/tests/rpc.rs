@@ -581,6 +581,8 @@ async fn unlisted_candidate_needs_no_dial_back() {
     server.node.member.stop().await.unwrap();
 }
 
+/// A member whose disk was rolled back has lost entries that it had acknowledged, and that may be
+/// committed. It must not help to elect a leader that lacks them, and so not itself either.
 #[test]
 fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
     // Start member 1 of three, and let it apply the three entries that add the members.
@@ -599,6 +601,8 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         std::thread::yield_now();
     }
 
+    // The test plays the members 2 and 3. It hands their messages to `step`, and finds the answers
+    // in the outbox.
     let step = |message| {
         let message = crate::raft::convert::message_from_wire(message);
         node.member.step(message.unwrap());
@@ -607,16 +611,6 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         term: Some(term),
         ..message(kind, from)
     };
-
-    // The commit index in a heartbeat never exceeds what the member has acknowledged. This
-    // heartbeat therefore reveals that the member has lost the entries up to 1000.
-    step(Message {
-        commit: Some(1000),
-        ..of_term(1, MessageType::MsgHeartbeat, 2)
-    });
-
-    // Told to campaign, it asks both peers for their votes.
-    step(of_term(1, MessageType::MsgTimeoutNow, 2));
 
     // Returns a closure that lists the `(recipient, term)` of each sent message of one kind.
     let sent_of_kind = |kind: MessageType| {
@@ -628,17 +622,28 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
             (!sent.is_empty()).then_some(sent)
         }
     };
+
+    // The commit index in a heartbeat never exceeds what the member has acknowledged. This
+    // heartbeat therefore reveals that the member has lost the entries up to 1000.
+    step(Message {
+        commit: Some(1000),
+        ..of_term(1, MessageType::MsgHeartbeat, 2)
+    });
+
+    // Told to campaign, it asks both peers for their votes.
+    step(of_term(1, MessageType::MsgTimeoutNow, 2));
     let vote_requests = outbox
         .0
         .wait("vote requests", sent_of_kind(MessageType::MsgVote));
     assert_eq!(vote_requests.len(), 2);
 
-    // The member ignores the votes that it is granted.
+    // Both peers grant their votes, which would make any other member the leader.
     for (voter, term) in vote_requests {
         step(of_term(term, MessageType::MsgVoteResp, voter));
     }
 
-    // Two vote requests arrive. Only the second has all the entries that the member has lost.
+    // Member 3 asks for a vote twice, in term 100. Its log first ends one entry short of those that
+    // were lost, and then has them all.
     for last in [999, 1000] {
         step(Message {
             index: Some(last),
@@ -650,13 +655,16 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         .0
         .wait("a vote", sent_of_kind(MessageType::MsgVoteResp));
     node.stop();
-    // `message` has the term 100, so this is one vote for member 3 in that term.
+
+    // The member has answered only once: to member 3, in term 100.
     let votes = outbox.0.with(sent_of_kind(MessageType::MsgVoteResp));
     assert_eq!(
         votes,
         Some(vec![(3, 100)]),
         "only the candidate with all entries gets a vote"
     );
+
+    // It has ignored the votes for itself, since a new leader would have sent entries.
     let appends_sent = outbox.0.with(sent_of_kind(MessageType::MsgApp));
     assert_eq!(appends_sent, None, "the member must not become leader");
 }
