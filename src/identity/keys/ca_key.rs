@@ -324,6 +324,9 @@ mod tests {
         }
     }
 
+    /// `protect` encrypts the stored CA key with the current passphrase. The previous passphrase
+    /// only opens a key, so setting it alone removes the encryption. With neither, the key is left
+    /// as it is.
     #[test]
     fn protect_handles_every_passphrase_combination() {
         // The same key in three forms: plain, and encrypted with the passphrases "a" and "b".
@@ -356,6 +359,7 @@ mod tests {
         ];
 
         for (row, current, previous, stored, expected) in rows {
+            // A key that neither passphrase opens is an error, and there is no result to check.
             let result = with_passphrases(current, previous).protect(stored);
             let result_passphrase = match expected {
                 Ok(result_passphrase) => result_passphrase,

@@ -127,41 +127,43 @@ mod tests {
         RootCa::new(parts, SystemTime::now()).unwrap()
     }
 
-    // A node certificate verifies under the new root, and under the old one via the intermediate.
+    /// Returns a named root of each supported kind. Two are our own. OpenSSL makes the others, as
+    /// an operator would.
+    fn roots_of_every_kind(dir: &Path) -> Vec<(&'static str, RootCa)> {
+        let generate = || RootCa::generate(SystemTime::now()).unwrap();
+        let mut roots = vec![("generated", generate()), ("generated-next", generate())];
+
+        // These keys are in the formats SEC1 with parameters, PKCS#8, PKCS#8 and PKCS#1.
+        for (name, key_arguments) in [
+            ("p256", "ecparam -genkey -name prime256v1"),
+            (
+                "p384",
+                "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384",
+            ),
+            ("rsa", "genrsa"),
+            ("rsa1", "genrsa -traditional"),
+        ] {
+            roots.push((name, openssl_root(dir, name, key_arguments)));
+        }
+        roots
+    }
+
+    /// During a root rotation, the old root signs the new one as an intermediate. A node's
+    /// certificate then verifies under the new root, and through that intermediate under the old.
     #[test]
     fn openssl_verifies_every_cross_signed_chain() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
+        let roots = roots_of_every_kind(dir);
 
-        // Two roots are our own. OpenSSL makes the others, as an operator would.
-        let generate_root = || RootCa::generate(SystemTime::now()).unwrap();
-        let roots = [
-            ("generated", generate_root()),
-            ("generated-next", generate_root()),
-            // The four keys below are in the formats SEC1 with parameters, PKCS#8, PKCS#8, PKCS#1.
-            (
-                "p256",
-                openssl_root(dir, "p256", "ecparam -genkey -name prime256v1"),
-            ),
-            (
-                "p384",
-                openssl_root(
-                    dir,
-                    "p384",
-                    "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384",
-                ),
-            ),
-            ("rsa", openssl_root(dir, "rsa", "genrsa")),
-            ("rsa1", openssl_root(dir, "rsa1", "genrsa -traditional")),
-        ];
-
-        // OpenSSL reads the roots and a node's signing request from files.
+        // OpenSSL reads the roots from files.
         let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
         for (name, root) in &roots {
             write(&format!("{name}.root"), root.roots_pem());
         }
+
+        // A manager asks for a certificate.
         let csr = signing_request(&PrivateKey::generate().unwrap()).unwrap();
-        write("csr", &csr);
         let names = NodeNames {
             node_id: "node",
             role: Role::Manager,
@@ -207,16 +209,21 @@ mod tests {
                 let (_, succeeded) = openssl(dir, &without_intermediate);
                 assert!(!succeeded, "{old_name} {new_name}");
             }
+        }
+    }
 
-            // OpenSSL also accepts the request that an external CA would get.
-            let request = old.cross_sign_request().unwrap();
-            write("ca-csr", &request.csr);
+    /// An external CA cross-signs a root from a request, which must ask for a CA certificate.
+    #[test]
+    fn openssl_accepts_the_cross_signing_request_of_every_root() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, root) in roots_of_every_kind(dir.path()) {
+            let request = root.cross_sign_request().unwrap();
+            std::fs::write(dir.path().join("ca-csr"), &request.csr).unwrap();
+
             let arguments = ["req", "-in", "ca-csr", "-noout", "-verify", "-text"];
-            let text = openssl_ok(dir, &arguments);
-            assert!(
-                text.contains("CA:TRUE") && text.contains("verify OK"),
-                "{text}"
-            );
+            let text = openssl_ok(dir.path(), &arguments);
+            assert!(text.contains("CA:TRUE"), "{name}: {text}");
+            assert!(text.contains("verify OK"), "{name}: {text}");
         }
     }
 
