@@ -183,107 +183,94 @@ impl From<ControlError> for Status {
 mod tests {
     use super::*;
 
+    /// Checks the gRPC code and the message with which a client receives an error. Clients match on
+    /// both, so they must not change.
+    #[track_caller]
+    fn assert_status(error: impl Into<ControlError>, code: Code, message: &str) {
+        let status = Status::from(Into::<ControlError>::into(error));
+        assert_eq!((status.code(), status.message()), (code, message));
+    }
+
     #[test]
-    fn errors_keep_the_codes_and_texts_that_clients_match() {
+    fn control_errors_keep_the_codes_and_texts_that_clients_match() {
+        let error = ControlError::not_found("node", "n1");
+        assert_status(error, Code::NotFound, "node n1 not found");
+        assert_status(
+            ControlError::Incomplete,
+            Code::InvalidArgument,
+            "invalid argument",
+        );
+
+        // The other errors pass on their text unchanged.
         let text = || "reason".to_owned();
-        let store = |error: StoreError| ControlError::Store(error);
-        for (error, code, message) in [
-            // Errors of the Control service.
-            (
-                ControlError::Incomplete,
-                Code::InvalidArgument,
-                "invalid argument",
-            ),
-            (
-                ControlError::invalid("reason"),
-                Code::InvalidArgument,
-                "reason",
-            ),
-            (
-                Invalid::new("reason").into(),
-                Code::InvalidArgument,
-                "reason",
-            ),
-            (
-                ControlError::not_found("node", "n1"),
-                Code::NotFound,
-                "node n1 not found",
-            ),
-            (
-                ControlError::AlreadyExists(text()),
-                Code::AlreadyExists,
-                "reason",
-            ),
+        for (error, code) in [
+            (ControlError::invalid("reason"), Code::InvalidArgument),
+            (Invalid::new("reason").into(), Code::InvalidArgument),
+            (ControlError::AlreadyExists(text()), Code::AlreadyExists),
             (
                 ControlError::precondition("reason"),
                 Code::FailedPrecondition,
-                "reason",
             ),
             (
                 ControlError::ResourceExhausted(text()),
                 Code::ResourceExhausted,
-                "reason",
             ),
-            (ControlError::Internal(text()), Code::Internal, "reason"),
-            // Conflicts in the store.
+            (ControlError::Internal(text()), Code::Internal),
+        ] {
+            assert_status(error, code, "reason");
+        }
+    }
+
+    #[test]
+    fn store_errors_keep_the_codes_and_texts_that_clients_match() {
+        // A conflict has the code `Unknown`, so only its text tells a client what has happened.
+        let stale = StoreError::SequenceConflict {
+            given: 3,
+            stored: 6,
+        };
+        for (error, message) in [
+            (stale, "update out of sequence"),
             (
-                store(StoreError::SequenceConflict {
-                    given: 3,
-                    stored: 6,
-                }),
-                Code::Unknown,
-                "update out of sequence",
-            ),
-            (
-                store(StoreError::NameConflict),
-                Code::Unknown,
+                StoreError::NameConflict,
                 "name conflicts with an existing object",
             ),
-            (
-                store(StoreError::NotExist),
-                Code::Unknown,
-                "object does not exist",
-            ),
-            (
-                store(StoreError::Exist),
-                Code::Unknown,
-                "object already exists",
-            ),
-            // Failures of raft and of the disk.
-            (
-                ProposeError::LostLeadership.into(),
-                Code::Unknown,
-                "raft: failed to process the request: node lost leader status",
-            ),
-            (
-                ProposeError::Stopped.into(),
-                Code::Unknown,
-                "raft: failed to process the request: node is stopped",
-            ),
-            (
-                ProposeError::TooLarge(2_000_000).into(),
-                Code::Unknown,
-                "raft: raft message is too large and can't be sent: 2000000 bytes, limit 1572864",
-            ),
-            (
-                ProposeError::Busy.into(),
-                Code::Unavailable,
-                "too many writes are waiting for the disk; try again",
-            ),
-            (
-                ProposeError::DiskFull("x".into()).into(),
-                Code::ResourceExhausted,
-                "writes are refused: x",
-            ),
-            (
-                store(StoreError::corrupt("broken".into())),
-                Code::Internal,
-                "broken",
-            ),
+            (StoreError::NotExist, "object does not exist"),
+            (StoreError::Exist, "object already exists"),
         ] {
-            let status = Status::from(error);
-            assert_eq!((status.code(), status.message()), (code, message));
+            assert_status(ControlError::Store(error), Code::Unknown, message);
         }
+
+        let corrupt = StoreError::corrupt("broken".into());
+        assert_status(ControlError::Store(corrupt), Code::Internal, "broken");
+    }
+
+    #[test]
+    fn raft_errors_keep_the_codes_and_texts_that_clients_match() {
+        assert_status(
+            ProposeError::LostLeadership,
+            Code::Unknown,
+            "raft: failed to process the request: node lost leader status",
+        );
+        assert_status(
+            ProposeError::Stopped,
+            Code::Unknown,
+            "raft: failed to process the request: node is stopped",
+        );
+        assert_status(
+            ProposeError::TooLarge(2_000_000),
+            Code::Unknown,
+            "raft: raft message is too large and can't be sent: 2000000 bytes, limit 1572864",
+        );
+        assert_status(
+            ProposeError::Busy,
+            Code::Unavailable,
+            "too many writes are waiting for the disk; try again",
+        );
+        assert_status(
+            ProposeError::DiskFull("x".into()),
+            Code::ResourceExhausted,
+            "writes are refused: x",
+        );
     }
 
     #[test]

@@ -601,71 +601,84 @@ async fn object_older_than_the_history_can_go_back_to_its_first_spec() {
     assert_eq!(f.service_specs(), before);
 }
 
+/// Returns a cluster whose history holds [`VALUE`], the value of the secret `key`. That secret was
+/// removed a minute less than a day ago, and a day is how long the history keeps such a value.
+async fn with_removed_secret() -> Fixture {
+    // While the stack exists, the history has neither the secret's value nor the service's registry
+    // credential, which is "needle-auth".
+    let f = Fixture::new();
+    f.deploy_shop().await;
+    assert!(!f.history_holds(VALUE) && !f.history_holds(b"needle-auth"));
+
+    f.remove_shop().await;
+    f.sweep_after(DAY - 60, &[]).await;
+    assert!(f.history_holds(VALUE));
+    f
+}
+
 #[tokio::test]
-async fn secret_value_is_never_shown_and_ends_with_a_purge_or_its_retention() {
-    for is_purged in [true, false] {
-        // The history takes the value of the secret `key` only when that is removed, and keeps it
-        // for a day. "needle-auth" is the service's registry credential.
-        let f = Fixture::new();
-        f.deploy_shop().await;
-        assert!(!f.history_holds(VALUE) && !f.history_holds(b"needle-auth"));
-        f.remove_shop().await;
-        f.sweep_after(DAY - 60, &[]).await;
-        assert!(f.history_holds(VALUE));
+async fn value_of_a_removed_secret_is_never_shown_through_the_api() {
+    let f = with_removed_secret().await;
 
-        // An offline reader can ask for the value. A diff or a dry run through the API omits it.
-        let request = GetHistoryDiffRequest {
-            object: "key".into(),
-            ..Default::default()
-        };
-        let offline = f
-            .store
-            .view(|view| query::diff(view, &request, /* show_secrets */ true));
-        assert!(contains(&offline.unwrap().encode_to_vec(), VALUE));
-        let diff = ok(f.control.get_history_diff(Request::new(request)).await);
-        assert!(!contains(&diff.encode_to_vec(), VALUE));
-        let dry_run = RestoreHistoryRequest {
-            dry_run: true,
-            ..shop()
-        };
-        assert!(!contains(&f.undo(dry_run).await.encode_to_vec(), VALUE));
+    // An offline reader can ask for the value. A diff or a dry run through the API omits it.
+    let request = GetHistoryDiffRequest {
+        object: "key".into(),
+        ..Default::default()
+    };
+    let offline = f
+        .store
+        .view(|view| query::diff(view, &request, /* show_secrets */ true));
+    assert!(contains(&offline.unwrap().encode_to_vec(), VALUE));
+    let diff = ok(f.control.get_history_diff(Request::new(request)).await);
+    assert!(!contains(&diff.encode_to_vec(), VALUE));
+    let dry_run = RestoreHistoryRequest {
+        dry_run: true,
+        ..shop()
+    };
+    assert!(!contains(&f.undo(dry_run).await.encode_to_vec(), VALUE));
 
-        // Nor can a client read the history's rows as resources.
-        for row in f.all::<Resource>() {
-            let resource_id = row.id.clone();
-            let request = Request::new(GetResourceRequest { resource_id });
-            assert!(Control::get_resource(&f.control, request).await.is_err());
-        }
-        let filters = Some(list_resources_request::Filters {
-            kind: "swarmmanager.history".into(),
-            id_prefixes: vec![HISTORY_ID_PREFIX.into()],
-            ..Default::default()
-        });
-        let request = Request::new(ListResourcesRequest { filters });
-        assert!(
-            ok(Control::list_resources(&f.control, request).await)
-                .resources
-                .is_empty()
-        );
-
-        // A purge erases the value at once. Otherwise it goes after a day.
-        if is_purged {
-            let object = "key".to_owned();
-            let entries = f.store.proposer().history().len();
-            let purge = f
-                .control
-                .purge_history(by("bob", PurgeHistoryRequest { object }));
-            assert!(!ok(purge.await).still_exists);
-            assert_eq!(f.verbs("key").await, ["purge"]);
-            // The deletion does not write the value to the raft log again.
-            let log = f.store.proposer().history().split_off(entries);
-            assert!(!log.iter().any(|(_, entry)| contains(entry, VALUE)));
-        } else {
-            f.sweep_after(DAY + 1, &[]).await;
-            assert_eq!(f.verbs("key").await, ["create", "remove"]);
-        }
-        assert!(!f.history_holds(VALUE));
+    // Nor can a client read the history's rows as resources.
+    for row in f.all::<Resource>() {
+        let resource_id = row.id.clone();
+        let request = Request::new(GetResourceRequest { resource_id });
+        assert!(Control::get_resource(&f.control, request).await.is_err());
     }
+    let filters = Some(list_resources_request::Filters {
+        kind: "swarmmanager.history".into(),
+        id_prefixes: vec![HISTORY_ID_PREFIX.into()],
+        ..Default::default()
+    });
+    let request = Request::new(ListResourcesRequest { filters });
+    assert!(
+        ok(Control::list_resources(&f.control, request).await)
+            .resources
+            .is_empty()
+    );
+}
+
+#[tokio::test]
+async fn purge_erases_the_value_of_a_removed_secret() {
+    let f = with_removed_secret().await;
+    let entries_before = f.store.proposer().history().len();
+
+    // Only the record of the purge itself remains.
+    let object = "key".to_owned();
+    let request = by("bob", PurgeHistoryRequest { object });
+    assert!(!ok(f.control.purge_history(request).await).still_exists);
+    assert_eq!(f.verbs("key").await, ["purge"]);
+    assert!(!f.history_holds(VALUE));
+
+    // The deletion has not written the value to the raft log again.
+    let log = f.store.proposer().history().split_off(entries_before);
+    assert!(!log.iter().any(|(_, entry)| contains(entry, VALUE)));
+}
+
+#[tokio::test]
+async fn value_of_a_removed_secret_expires_after_a_day_but_its_records_stay() {
+    let f = with_removed_secret().await;
+    f.sweep_after(DAY + 1, &[]).await;
+    assert!(!f.history_holds(VALUE));
+    assert_eq!(f.verbs("key").await, ["create", "remove"]);
 }
 
 #[tokio::test]

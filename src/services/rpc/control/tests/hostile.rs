@@ -230,11 +230,12 @@ async fn removed_worker_cannot_attach() {
     assert!(env.all::<Task>().is_empty());
 }
 
-/// The first byte selects an RPC, and the rest is its request.
+/// No request, however malformed, makes the Control API panic. The first byte of a fuzzed input
+/// selects an RPC, and the rest is its request.
 #[test]
 fn fuzz_grpc_control() {
+    // Store a cluster, two networks, a worker and a service, so that requests can refer to them.
     let (runtime, env) = (runtime(), Fixture::new());
-    let service = spec_with_ports("web", &[port(80, port_config::PublishMode::Ingress)]);
     let stored = runtime.block_on(async {
         env.put([default_cluster()]).await;
         env.put([ingress_network(), small_network()]).await;
@@ -242,10 +243,13 @@ fn fuzz_grpc_control() {
         env.create(replicated_spec("db")).await
     });
 
-    // Requests are validated in full, but leave the state as it is.
+    // Raft refuses every write. A request is thus validated in full, but cannot change the state
+    // that the next one meets.
     env.store.proposer().refuse(Some(ProposeError::Dropped));
 
-    // The seeds are one request for each RPC, in the order of the match below.
+    // The fuzzer mutates one well-formed request for each RPC. They are in the order of the match
+    // below.
+    let service = spec_with_ports("web", &[port(80, port_config::PublishMode::Ingress)]);
     let secret = SecretSpec {
         annotations: named("s"),
         data: b"data".into(),
@@ -288,6 +292,8 @@ fn fuzz_grpc_control() {
         ListTasksRequest::default().encode_to_vec(),
         attach_request(&["10.0.0.9/24"]).encode_to_vec(),
     ];
+
+    // Put the number of its RPC before each request.
     let seeds = (0u8..)
         .zip(requests)
         .map(|(rpc, request)| [vec![rpc], request].concat());

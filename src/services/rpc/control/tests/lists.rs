@@ -43,15 +43,17 @@ async fn list_node_ids(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Fi
         .join(" ")
 }
 
-#[tokio::test]
-async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
+/// Returns a cluster with these nodes:
+///
+/// | ID | Hostname | Role    | Membership | Engine labels     | Node labels |
+/// |----|----------|---------|------------|-------------------|-------------|
+/// | a1 | alpha    | worker  | accepted   | disk=hdd, cpu=old | zone=2      |
+/// | b2 | Beta     | manager | accepted   | disk=ssd          | zone=1, x=  |
+/// | c3 | beta2    | worker  | pending    |                   | disk=hdd    |
+///
+/// A fourth, `d4`, has neither a description nor a spec, and is a worker by default.
+async fn with_four_nodes() -> Fixture {
     let env = Fixture::new();
-
-    // ID  Hostname  Role     Membership  Engine labels      Node labels
-    // a1  alpha     worker   accepted    disk=hdd, cpu=old  zone=2
-    // b2  Beta      manager  accepted    disk=ssd           zone=1, x=
-    // c3  beta2     worker   pending     (none)             disk=hdd
-    // d4  has neither a description nor a spec, and is a worker by default.
     let mut worker = node_with_labels(
         "a1",
         "alpha",
@@ -78,21 +80,25 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     };
     env.put([worker, manager, pending, without_description])
         .await;
+    env
+}
 
-    // Checks the IDs of the nodes that pass a filter.
+#[tokio::test]
+async fn empty_or_absent_filters_match_every_node() {
+    let env = with_four_nodes().await;
+    assert_eq!(list_node_ids(&env, |_| {}).await, "a1 b2 c3 d4");
+
+    let without_filters = Request::new(ListNodesRequest { filters: None });
+    let listed = ok(Control::list_nodes(&env.control, without_filters).await);
+    assert_eq!(listed.nodes.len(), 4);
+}
+
+#[tokio::test]
+async fn nodes_are_filtered_by_name_and_id() {
+    let env = with_four_nodes().await;
     let check = async |filter: &dyn Fn(&mut list_nodes_request::Filters), expected: &str| {
         assert_eq!(list_node_ids(&env, filter).await, expected);
     };
-
-    // Empty filters, like absent ones, match every node.
-    check(&|_| {}, "a1 b2 c3 d4").await;
-    let without_filters = Request::new(ListNodesRequest { filters: None });
-    assert_eq!(
-        ok(Control::list_nodes(&env.control, without_filters).await)
-            .nodes
-            .len(),
-        4
-    );
 
     // Name filters are case-sensitive, although the index is not. Results follow the order of the
     // filter's values, then the index, so not always the IDs.
@@ -104,25 +110,46 @@ async fn nodes_are_filtered_by_name_id_label_role_and_membership() {
     // `d4` has no name, so only a prefix of its ID finds it.
     check(&|f| f.name_prefixes = strings(&[""]), "a1 b2 c3").await;
     check(&|f| f.id_prefixes = strings(&["a", "d", "x"]), "a1 d4").await;
+}
+
+#[tokio::test]
+async fn nodes_are_filtered_by_label() {
+    let env = with_four_nodes().await;
+    let check = async |filter: &dyn Fn(&mut list_nodes_request::Filters), expected: &str| {
+        assert_eq!(list_node_ids(&env, filter).await, expected);
+    };
 
     // Engine labels and node labels have separate filters. An empty value matches any value.
     check(&|f| f.labels = map(&[("disk", "hdd")]), "a1").await;
     check(&|f| f.labels = map(&[("disk", "")]), "a1 b2").await;
     check(&|f| f.labels = map(&[("zone", "")]), "").await;
     check(&|f| f.node_labels = map(&[("disk", "")]), "c3").await;
+
+    // A node must have all the labels of both filters.
     check(&|f| f.labels = map(&[("disk", "hdd"), ("cpu", "new")]), "").await;
     let both = |f: &mut list_nodes_request::Filters| {
         f.labels = map(&[("disk", "")]);
         f.node_labels = map(&[("zone", "1")]);
     };
     check(&both, "b2").await;
+}
 
-    // A node must match one of the roles and one of the memberships.
+#[tokio::test]
+async fn nodes_are_filtered_by_role_and_membership() {
+    let env = with_four_nodes().await;
+    let check = async |filter: &dyn Fn(&mut list_nodes_request::Filters), expected: &str| {
+        assert_eq!(list_node_ids(&env, filter).await, expected);
+    };
+
+    // A node must have one of the roles. Results follow the order of the filter's values.
     let (worker, manager) = (NodeRole::Worker as i32, NodeRole::Manager as i32);
     check(&|f| f.roles = vec![manager], "b2").await;
     check(&|f| f.roles = vec![manager, worker], "b2 a1 c3 d4").await;
-    // An unknown role matches nothing.
+
+    // 7 is no role, and matches nothing.
     check(&|f| f.roles = vec![7], "").await;
+
+    // A node must also have one of the memberships.
     let accepted = node_spec::Membership::Accepted as i32;
     check(&|f| f.memberships = vec![accepted], "a1 b2").await;
     let accepted_workers = |f: &mut list_nodes_request::Filters| {
@@ -175,6 +202,8 @@ async fn stack_filter_includes_tasks_of_removed_services() {
 async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     let env = Fixture::new();
     let service = env.create(replicated_spec("web")).await;
+
+    // A task of `web` has that service's spec, the service name "Web" and the label tier=front.
     let web_task = |id: &str, node: &str, slot| Task {
         slot,
         spec: service.spec.as_ref().unwrap().task.clone(),
@@ -189,7 +218,11 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
         ..Default::default()
     };
 
-    // `web` has a replica, a global task and an outdated task. `u1` has lost its service.
+    // ID  Name       Service    Node  Runtime    Desired state
+    // t1  Web.1.t1   web        n1    container  running
+    // t2  Web.n2.t2  web        n2    container  running
+    // t3  Web.2.t3   web        n2    Custom     shutdown
+    // u1  own        (removed)  n1    (none)     running
     let mut outdated = web_task("t3", "n2", 2);
     outdated.spec = Some(Shared::new(generic("Custom")));
     outdated.desired_state = TaskState::Shutdown as i32;
@@ -214,6 +247,7 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     check(&|_| {}, "t1 t2 t3 u1").await;
 
     // A task without a name of its own is named `service.slot.id`, or `service.node.id` in slot 0.
+    // Names are case-sensitive, and the matches of a prefix come in the order of their names.
     check(&|f| f.names = strings(&["own"]), "u1").await;
     check(&|f| f.names = strings(&["Web.1.t1", "Web.n2.t2"]), "t1 t2").await;
     check(&|f| f.names = strings(&["web.1.t1"]), "").await;
@@ -229,6 +263,8 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     // Unlike names, runtimes ignore case.
     check(&|f| f.runtimes = strings(&["container"]), "t1 t2").await;
     check(&|f| f.runtimes = strings(&["custom"]), "t3").await;
+
+    // Only `t3` has been told to stop.
     let shutdown = TaskState::Shutdown as i32;
     check(&|f| f.desired_states = vec![shutdown], "t3").await;
 
@@ -240,7 +276,7 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     };
     check(&on_n2, "t2").await;
 
-    // Neither the outdated task nor the one without a service is up to date.
+    // A task is up to date if it has its service's spec. `t3` has another, and `u1` has no service.
     check(&|f| f.up_to_date = true, "t1 t2").await;
 }
 

@@ -49,14 +49,15 @@ async fn unregistered_nodes_expire_unless_raft_members() {
     assert!(cluster.blacklisted_certificates.contains_key("abandoned"));
 }
 
-// Managers are always kept, and workers are kept while they have a runnable task.
+/// A cluster label can have down workers removed after some time. Managers are always kept, and so
+/// are workers with a task that has not been told to stop.
 #[tokio::test]
 async fn down_workers_expire_if_retention_is_set() {
     let env = Fixture::new();
     let mut cluster = default_cluster();
     env.put([cluster.clone()]).await;
 
-    // Of four nodes, only `gone` is a down worker without a runnable task.
+    // Of four nodes, `gone` and `with-task` are down workers. `manager` is down too.
     let in_state = |id: &str, state: node_status::State| Node {
         status: Some(NodeStatus {
             state: state as i32,
@@ -71,6 +72,8 @@ async fn down_workers_expire_if_retention_is_set() {
     let ready = in_state("ready", node_status::State::Ready);
     env.put([down("gone"), down("with-task"), manager, ready])
         .await;
+
+    // The task on `gone` has been told to stop, and the one on `with-task` has not.
     let task = |id: &str, node_id: &str, desired_state: TaskState| Task {
         id: id.into(),
         node_id: node_id.into(),
@@ -83,13 +86,20 @@ async fn down_workers_expire_if_retention_is_set() {
     ])
     .await;
 
-    // By default, no node expires, not even after 61 minutes.
-    let mut after_retention = time::now();
-    after_retention.seconds += 61 * 60;
-    sweep(&env.store, &*env.group, after_retention)
-        .await
-        .unwrap();
-    assert_eq!(env.all::<Node>().len(), 4, "retention is not set");
+    // Collects garbage as if `minutes` had passed, and returns the IDs of the remaining nodes.
+    let remaining_after = async |minutes: i64| {
+        let mut now = time::now();
+        now.seconds += minutes * 60;
+        sweep(&env.store, &*env.group, now).await.unwrap();
+        let nodes = env.all::<Node>();
+        let mut ids: Vec<String> = nodes.iter().map(|node| node.id.clone()).collect();
+        ids.sort();
+        ids
+    };
+
+    // By default, no node expires.
+    let all = ["gone", "manager", "ready", "with-task"];
+    assert_eq!(remaining_after(61).await, all);
 
     // With a retention of an hour, all nodes are still there after 59 minutes.
     let spec = cluster.spec.get_or_insert_default();
@@ -98,24 +108,10 @@ async fn down_workers_expire_if_retention_is_set() {
     cluster.meta.clone_from(&stored.meta);
     let updated: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(cluster)).await;
     updated.unwrap();
-    let mut within_retention = after_retention;
-    within_retention.seconds -= 2 * 60;
-    sweep(&env.store, &*env.group, within_retention)
-        .await
-        .unwrap();
-    assert_eq!(env.all::<Node>().len(), 4, "not an hour yet");
+    assert_eq!(remaining_after(59).await, all);
 
     // After 61 minutes, `gone` is removed and its certificate is revoked.
-    sweep(&env.store, &*env.group, after_retention)
-        .await
-        .unwrap();
-    let mut remaining: Vec<String> = env
-        .all::<Node>()
-        .iter()
-        .map(|node| node.id.clone())
-        .collect();
-    remaining.sort();
-    assert_eq!(remaining, ["manager", "ready", "with-task"]);
+    assert_eq!(remaining_after(61).await, ["manager", "ready", "with-task"]);
     let cluster = env.get::<Cluster>("cluster").unwrap();
     assert!(cluster.blacklisted_certificates.contains_key("gone"));
 }

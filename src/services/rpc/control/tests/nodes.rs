@@ -343,31 +343,12 @@ fn revocation(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate
 }
 
 #[tokio::test]
-async fn removal_revokes_certificate_and_orphans_tasks() {
+async fn removal_revokes_certificate_and_orphans_tasks_in_one_write() {
+    // The node `n1` has both live and ended tasks. The columns are ID, service, node and state.
     let env = Fixture::new();
-    let root =
-        crate::identity::pki::root_ca::RootCa::generate(std::time::SystemTime::now()).unwrap();
-    // A root certificate, which is valid for 20 years, stands in for the node's.
-    let mut with_certificate = node("n1", Worker, Down);
-    with_certificate.certificate = Some(Certificate {
-        certificate: root.roots_pem().to_vec(),
-        ..Default::default()
-    });
-    env.put([with_certificate, node("n2", Worker, Down)]).await;
-
-    // The cluster has earlier revocations, named after their expiry. The node has both live and
-    // ended tasks.
-    env.put([Cluster {
-        blacklisted_certificates: [
-            revocation("future", Some(DAY)),
-            revocation("recent", Some(-6 * DAY)),
-            revocation("long ago", Some(-8 * DAY)),
-            revocation("never", None),
-        ]
-        .into(),
-        ..default_cluster()
-    }])
-    .await;
+    env.put([default_cluster()]).await;
+    env.put([node("n1", Worker, Down), node("n2", Worker, Down)])
+        .await;
     env.put([
         task("running", "s1", "n1", TaskState::Running),
         task("new", "s1", "n1", TaskState::New),
@@ -378,14 +359,16 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     ])
     .await;
 
-    // The removal is one log entry.
+    // The removal is one log entry, which also revokes the node's certificate.
     let entries_before = env.store.proposer().history().len();
-    assert_eq!(remove(&env, "n1", false).await, "OK");
+    assert_eq!(remove(&env, "n1", /* force */ false).await, "OK");
     assert_eq!(
         env.store.proposer().history().len(),
         entries_before + 1,
         "the removal is atomic"
     );
+    let cluster = env.get::<Cluster>("cluster").unwrap();
+    assert!(cluster.blacklisted_certificates.contains_key("n1"));
 
     // Only the live tasks of the removed node are orphaned.
     let status_of = |id: &str| env.get::<Task>(id).unwrap().status.clone().unwrap();
@@ -401,16 +384,46 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     assert_eq!(status_of("complete").state(), TaskState::Complete);
     assert_eq!(status_of("failed").state(), TaskState::Failed);
     assert_eq!(status_of("elsewhere").state(), TaskState::Running);
+}
 
-    // The node's certificate is revoked until it expires.
+#[tokio::test]
+async fn removal_revokes_a_certificate_until_it_expires() {
+    // `n1` has a stored certificate, and `n2` has none. A root certificate, which is valid for 20
+    // years, stands in for the node's.
+    let env = Fixture::new();
+    let root =
+        crate::identity::pki::root_ca::RootCa::generate(std::time::SystemTime::now()).unwrap();
+    let mut with_certificate = node("n1", Worker, Down);
+    with_certificate.certificate = Some(Certificate {
+        certificate: root.roots_pem().to_vec(),
+        ..Default::default()
+    });
+    env.put([with_certificate, node("n2", Worker, Down)]).await;
+
+    // The cluster has earlier revocations, named after their expiry.
+    env.put([Cluster {
+        blacklisted_certificates: [
+            revocation("future", Some(DAY)),
+            revocation("recent", Some(-6 * DAY)),
+            revocation("long ago", Some(-8 * DAY)),
+            revocation("never", None),
+        ]
+        .into(),
+        ..default_cluster()
+    }])
+    .await;
+
+    // The removal adds `n1`, and purges the revocation that expired more than a week ago.
+    assert_eq!(remove(&env, "n1", /* force */ false).await, "OK");
     let cluster = env.get::<Cluster>("cluster").unwrap();
     let listed: Vec<&str> = cluster
         .blacklisted_certificates
         .keys()
         .map(String::as_str)
         .collect();
-    // Revocations that expired more than a week ago are purged.
     assert_eq!(listed, ["future", "n1", "never", "recent"]);
+
+    // The new revocation lasts for years, like the certificate.
     let expiry = cluster.blacklisted_certificates["n1"].expiry.unwrap();
     assert!(
         expiry.seconds > time::now().seconds + 365 * DAY,
@@ -418,7 +431,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     );
 
     // An unknown expiry defaults to the certificate lifetime of 90 days.
-    assert_eq!(remove(&env, "n2", false).await, "OK");
+    assert_eq!(remove(&env, "n2", /* force */ false).await, "OK");
     let cluster = env.get::<Cluster>("cluster").unwrap();
     for id in ["n2", "never"] {
         let expiry = cluster.blacklisted_certificates[id].expiry.unwrap();

@@ -59,12 +59,17 @@ async fn setup() -> Fixture {
     env
 }
 
+/// A service is created only if each of its secrets exists and has a file of its own.
 #[tokio::test]
 async fn secret_references_are_validated() {
+    // The secrets s1 and s2 exist, with the names `secret-s1` and `secret-s2`. s9 does not.
     let env = setup().await;
+
+    // The start of the error for two references to the same file.
     let conflict = "InvalidArgument: secret references 'secret-s";
 
-    // Each case has a service's references, and the start of the answer to its creation.
+    // Each case has a service's references, and the start of the answer to its creation. A
+    // reference is given by the secret's ID, the secret's name, and the file.
     let cases: &[(&[SecretReference], &str)] = &[
         // The ID and the name must belong to the same stored secret.
         (&[secret_file("s1", "secret-s1", "f")], "OK"),

@@ -124,81 +124,57 @@ fn external(url: &str, ca_cert: &[u8]) -> ExternalCa {
 #[tokio::test]
 async fn invalid_roots_are_rejected() {
     let env = setup().await;
-    let ((first_cert, first_key), (second_cert, second_key)) = (generate_root(), generate_root());
     let original = env.root();
-    let cert_with_current_key = certificate_for(&original.ca_key, /* days */ "500");
-    let unreachable = [external("https://localhost:1/", &first_cert)];
+    let ((cert, key), (other_cert, other_key)) = (generate_root(), generate_root());
 
-    // Each request is refused with its reason, and leaves the root as it was.
-    for (certificate, key, external_cas, expected_text) in [
-        // Certificates that are missing, malformed or do not match the key.
-        (
-            &[][..],
-            &first_key[..],
-            &[][..],
-            "the signing CA cert must also be provided",
-        ),
-        (
-            b"garbage",
-            &first_key,
-            &[],
-            "invalid desired CA certificate: ",
-        ),
-        (&first_cert, &second_key, &[], "certificate key mismatch"),
-        (
-            &[&first_cert[..], &second_cert].concat(),
-            &first_key,
-            &[],
-            "cannot contain multiple certificates",
-        ),
-        // A root must be valid for at least a year.
-        (
-            &certificate_for(&first_key, /* days */ "300"),
-            &first_key,
-            &[],
-            "expires too soon",
-        ),
-        // A root without its key needs an external CA that answers.
-        (
-            &first_cert,
-            &[],
-            &[],
-            "reachable external CA corresponding to the desired CA certificate: none",
-        ),
-        (
-            &first_cert,
-            &[],
-            &unreachable,
-            "https://localhost:1/: cannot connect",
-        ),
-        // A new root needs a new key.
-        (
-            &cert_with_current_key,
-            &original.ca_key,
-            &[],
-            "Cannot update to a cert with an identical key",
-        ),
-    ] {
-        let outcome = env.request_root(certificate, key, external_cas).await;
-        assert!(
-            outcome.starts_with("InvalidArgument: ") && outcome.contains(expected_text),
-            "{expected_text}: {outcome}"
-        );
+    // Checks that a request for a new root is refused for `reason`, and leaves the root as it was.
+    let refuse = async |cert: &[u8], key: &[u8], external_cas: &[ExternalCa], reason: &str| {
+        let outcome = env.request_root(cert, key, external_cas).await;
+        assert!(outcome.starts_with("InvalidArgument: "), "{outcome}");
+        assert!(outcome.contains(reason), "{reason}: {outcome}");
         assert_eq!(env.root(), original);
-    }
+    };
 
-    // One external CA more than the limit.
+    // A key needs exactly one certificate, which must be well-formed and match it.
+    refuse(&[], &key, &[], "the signing CA cert must also be provided").await;
+    refuse(b"garbage", &key, &[], "invalid desired CA certificate: ").await;
+    refuse(&cert, &other_key, &[], "certificate key mismatch").await;
+    let two_certs = [&cert[..], &other_cert].concat();
+    refuse(
+        &two_certs,
+        &key,
+        &[],
+        "cannot contain multiple certificates",
+    )
+    .await;
+
+    // A root must be valid for at least a year.
+    let short_lived = certificate_for(&key, /* days */ "300");
+    refuse(&short_lived, &key, &[], "expires too soon").await;
+
+    // A root without its key needs an external CA that answers.
+    let reason = "reachable external CA corresponding to the desired CA certificate: none";
+    refuse(&cert, &[], &[], reason).await;
+    let unreachable = [external("https://localhost:1/", &cert)];
+    refuse(
+        &cert,
+        &[],
+        &unreachable,
+        "https://localhost:1/: cannot connect",
+    )
+    .await;
+
+    // A cluster can have at most 16 external CAs.
     let too_many = vec![external("https://ca/", b""); 17];
-    let outcome = env.request_root(&[], &[], &too_many).await;
-    assert!(outcome.contains("(maximum 16)"), "{outcome}");
+    refuse(&[], &[], &too_many, "(maximum 16)").await;
 
-    // An identical key is detected in a different encoding.
+    // A new root needs a new key. The current key is also recognized in another encoding.
+    let reissued = certificate_for(&original.ca_key, /* days */ "500");
+    let reason = "Cannot update to a cert with an identical key";
+    refuse(&reissued, &original.ca_key, &[], reason).await;
     let pkcs8 = PrivateKey::from_pem(&original.ca_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
-    let outcome = env
-        .request_root(&cert_with_current_key, pkcs8.as_bytes(), &[])
-        .await;
-    assert!(outcome.contains("identical key"), "{outcome}");
+    refuse(&reissued, pkcs8.as_bytes(), &[], reason).await;
 }
 
 /// Asserts that the current root has cross-signed the next one.
@@ -212,12 +188,12 @@ fn assert_cross_signed(root: &RootCa) {
 }
 
 #[tokio::test]
-async fn rotation_can_be_started_retargeted_and_cancelled() {
+async fn forced_rotation_starts_with_a_cross_signed_root() {
     let env = setup().await;
     let original = env.root();
 
-    // Raising the counter `force_rotate` from 5 begins a rotation, with a cross-signed root whose
-    // key the response omits.
+    // Raising the counter `force_rotate` from 5 begins a rotation. The current root and the join
+    // tokens stay for now.
     let returned = env.force_rotation(6).await.unwrap();
     let started = env.root();
     assert_cross_signed(&started);
@@ -226,6 +202,8 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
         (&started.ca_cert, &started.join_tokens),
         (&original.ca_cert, &original.join_tokens)
     );
+
+    // The response has the next root, but not its key.
     let returned = returned.root_ca.unwrap().root_rotation.unwrap();
     assert!(returned.ca_key.is_empty() && !returned.ca_cert.is_empty());
 
@@ -238,6 +216,13 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     };
     update(&env, KeyRotation::default(), expiry).await.unwrap();
     assert_eq!(env.root(), started);
+}
+
+#[tokio::test]
+async fn rotation_can_be_retargeted_and_cancelled() {
+    let env = setup().await;
+    let original = env.root();
+    env.force_rotation(6).await.unwrap();
 
     // A new target replaces the rotation in progress.
     let (next, next_key) = generate_root();
@@ -265,7 +250,7 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     let spec = env.get::<Cluster>("c1").unwrap().spec.clone().unwrap();
     assert!(spec.ca_config.unwrap().signing_ca_key.is_empty());
 
-    // Requesting the current root cancels the rotation.
+    // Requesting the current root cancels the rotation. Only the raised counter remains of it.
     assert_eq!(
         env.request_root(&original.ca_cert, &original.ca_key, &[])
             .await,
@@ -273,12 +258,24 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     );
     let expected = RootCa {
         last_forced_rotation: 6,
-        ..original.clone()
+        ..original
     };
     assert_eq!(env.root(), expected);
 
-    // `METADATA_ABORT_ROTATION` cancels a rotation without the caller supplying the root key.
+    // A cancelled rotation does not prevent the next one.
     env.force_rotation(7).await.unwrap();
+    assert_cross_signed(&env.root());
+    assert_eq!(env.root().last_forced_rotation, 7);
+}
+
+#[tokio::test]
+async fn rotation_can_be_aborted_without_the_root_key() {
+    let env = setup().await;
+    let original = env.root();
+    env.force_rotation(6).await.unwrap();
+    assert!(env.root().root_rotation.is_some());
+
+    // Abort with an update that has `METADATA_ABORT_ROTATION`, and leaves the spec as it is.
     let cluster = get(&env).await;
     let mut request = Request::new(UpdateClusterRequest {
         cluster_id: "c1".into(),
@@ -289,9 +286,11 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     let flag = MetadataValue::from_static("true");
     request.metadata_mut().insert(METADATA_ABORT_ROTATION, flag);
     ok(Control::update_cluster(&env.control, request).await);
+
+    // Only the raised counter remains of the rotation.
     let expected = RootCa {
-        last_forced_rotation: 7,
-        ..expected
+        last_forced_rotation: 6,
+        ..original
     };
     assert_eq!(env.root(), expected);
 
@@ -331,31 +330,51 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     assert_eq!(public(&key.unwrap()), public(&supplied_key));
 }
 
+/// Removes the root's key from the store, which is allowed because an external CA signs for that
+/// root. Returns that CA's server, and its entry in the cluster's spec.
+async fn hand_key_to_external_ca(env: &Fixture) -> (TestAuthority, [ExternalCa; 1]) {
+    let server = TestAuthority::start(&env.issuer.root).await;
+    let current = [external(&server.url, b"")];
+    let cert = env.root().ca_cert;
+    assert_eq!(env.request_root(&cert, &[], &current).await, "OK");
+    assert_eq!(env.root().ca_cert, cert);
+    assert!(env.root().ca_key.is_empty());
+    (server, current)
+}
+
 #[tokio::test]
 async fn root_without_a_key_needs_an_external_ca() {
     let env = setup().await;
     let original = env.root();
-    let server = TestAuthority::start(&env.issuer.root).await;
-    let current = [external(&server.url, b"")];
-    let (next, next_key) = generate_root();
+    let (_server, _) = hand_key_to_external_ca(&env).await;
 
-    // The root's key can be removed from the store if an external CA signs for that root.
-    assert_eq!(
-        env.request_root(&original.ca_cert, &[], &current).await,
-        "OK"
-    );
-    let keyless = env.root();
-    assert_eq!(
-        (&keyless.ca_cert, keyless.ca_key.len()),
-        (&original.ca_cert, 0)
-    );
-
-    // From then on, an update that drops the external CA is refused.
+    // An update that drops the external CA is refused.
     let outcome = env.request_root(&[], &[], &[]).await;
     assert!(
         outcome.contains("corresponding to the current CA certificate: none"),
         "{outcome}"
     );
+
+    // The external CA can go once the key is stored again, and only the matching key is accepted.
+    let (_, other_key) = generate_root();
+    let outcome = env.request_root(&original.ca_cert, &other_key, &[]).await;
+    assert!(
+        outcome.starts_with("InvalidArgument: ") && outcome.contains("mismatch"),
+        "{outcome}"
+    );
+    assert_eq!(
+        env.request_root(&original.ca_cert, &original.ca_key, &[])
+            .await,
+        "OK"
+    );
+    assert_eq!(env.root(), original);
+}
+
+#[tokio::test]
+async fn root_without_a_key_rotates_only_to_a_root_with_one() {
+    let env = setup().await;
+    let (server, current) = hand_key_to_external_ca(&env).await;
+    let keyless = env.root();
 
     // Rotation between two external CAs is not supported.
     let other = LoadedRootCa::generate(SystemTime::now()).unwrap();
@@ -370,10 +389,11 @@ async fn root_without_a_key_needs_an_external_ca() {
     assert_eq!(env.root(), keyless);
 
     // In a rotation to a root with a key, the external CA cross-signs the new root.
+    let (next, next_key) = generate_root();
     assert_eq!(env.request_root(&next, &next_key, &current).await, "OK");
     assert_cross_signed(&env.root());
 
-    // If the external CA fails, that rotation does not begin.
+    // Undo that rotation. If the external CA fails, it does not begin again.
     env.edit_stored_root(|root| *root = keyless.clone()).await;
     server.set_behavior(Behavior::Fails(500));
     let outcome = env.request_root(&next, &next_key, &current).await;
@@ -384,25 +404,17 @@ async fn root_without_a_key_needs_an_external_ca() {
         "{outcome}"
     );
     assert_eq!(env.root(), keyless);
+}
 
-    // Only the matching key can be added again.
-    let outcome = env.request_root(&original.ca_cert, &next_key, &[]).await;
-    assert!(
-        outcome.starts_with("InvalidArgument: ") && outcome.contains("mismatch"),
-        "{outcome}"
-    );
-    assert_eq!(
-        env.request_root(&original.ca_cert, &original.ca_key, &[])
-            .await,
-        "OK"
-    );
-    assert_eq!(env.root(), original);
-
-    // While a rotation to a root without a key is in progress, every update needs an external CA
-    // for that root. The second `force_rotation(6)` is an update that changes nothing.
+#[tokio::test]
+async fn rotation_to_a_root_without_a_key_needs_an_external_ca_throughout() {
+    // A rotation is in progress, and the store lacks the key of its root.
+    let env = setup().await;
     env.force_rotation(6).await.unwrap();
     env.edit_stored_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
         .await;
+
+    // Even an update that changes nothing is refused, since it names no external CA for that root.
     let outcome = env.force_rotation(6).await.unwrap_err();
     assert!(
         outcome.contains("corresponding to the next CA certificate"),

@@ -155,91 +155,74 @@ async fn secret_data_is_never_returned() {
     assert!(secrets[0].spec.as_ref().unwrap().data.is_empty());
 }
 
+/// Returns a request to update a stored secret with this name and data. It also adds the label
+/// `k=v` and a templating driver.
+fn secret_update(env: &Fixture, id: &str, name: &str, data: &[u8]) -> UpdateSecretRequest {
+    UpdateSecretRequest {
+        secret_id: id.into(),
+        secret_version: version_of(&env.get::<Secret>(id).unwrap().meta),
+        spec: Some(SecretSpec {
+            annotations: labelled(name, &[("k", "v")]),
+            data: data.to_vec(),
+            templating: Some(Driver {
+                name: "golang".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }),
+    }
+}
+
+#[tokio::test]
+async fn incomplete_or_stale_update_of_a_secret_is_refused() {
+    let env = Fixture::new();
+    let id = create_secret(&env, "s1", 3).await.unwrap().id;
+    let outcome_with = async |change: fn(&mut UpdateSecretRequest)| {
+        let mut request = secret_update(&env, &id, "s1", &[]);
+        change(&mut request);
+        status_text(&Control::update_secret(&env.control, Request::new(request)).await)
+    };
+
+    // A request needs an ID, a version and a spec.
+    let incomplete = "InvalidArgument: invalid argument";
+    assert_eq!(outcome_with(|r| r.secret_id.clear()).await, incomplete);
+    assert_eq!(outcome_with(|r| r.secret_version = None).await, incomplete);
+    assert_eq!(outcome_with(|r| r.spec = None).await, incomplete);
+
+    // The ID and the version must be those of a stored secret.
+    let unknown = outcome_with(|r| r.secret_id = "nope".into()).await;
+    assert_eq!(unknown, "NotFound: secret nope not found");
+    let stale = outcome_with(|r| r.secret_version = Some(Version { index: 98_765 })).await;
+    assert_eq!(stale, "Unknown: update out of sequence");
+}
+
 #[tokio::test]
 async fn only_labels_of_a_secret_can_be_changed() {
     // The stored secret is named "s1", and its data is three bytes of the value 7.
     let env = Fixture::new();
     let id = create_secret(&env, "s1", 3).await.unwrap().id;
-    let name_error = "InvalidArgument: only updates to Labels are allowed: the name differs";
-    let data_error = "InvalidArgument: only updates to Labels are allowed: the data differs; use \
-                   `swarmctl secret rotate`";
-    let wrong_version = Some(Version { index: 98_765 });
-    let current = || version_of(&env.get::<Secret>(&id).unwrap().meta);
-
-    // Returns a spec that also adds a label and a templating driver.
-    let spec = |name: &str, data: &[u8]| SecretSpec {
-        annotations: labelled(name, &[("k", "v")]),
-        data: data.to_vec(),
-        templating: Some(Driver {
-            name: "golang".into(),
-            ..Default::default()
-        }),
-        ..Default::default()
+    let update = async |name: &str, data: &[u8]| {
+        let request = Request::new(secret_update(&env, &id, name, data));
+        Control::update_secret(&env.control, request).await
     };
 
-    // Each of these updates is refused.
-    for (secret_id, secret_version, spec, expected) in [
-        // Requests that are incomplete, or for no secret.
-        (
-            "",
-            current(),
-            Some(spec("s1", &[])),
-            "InvalidArgument: invalid argument",
-        ),
-        (
-            id.as_str(),
-            None,
-            Some(spec("s1", &[])),
-            "InvalidArgument: invalid argument",
-        ),
-        (
-            id.as_str(),
-            current(),
-            None,
-            "InvalidArgument: invalid argument",
-        ),
-        (
-            "nope",
-            current(),
-            Some(spec("s1", &[])),
-            "NotFound: secret nope not found",
-        ),
-        // Changes of the name or the data.
-        (id.as_str(), current(), Some(spec("s2", &[])), name_error),
-        (id.as_str(), current(), Some(spec("S1", &[])), name_error),
-        (
-            id.as_str(),
-            current(),
-            Some(spec("s1", &[7, 7])),
-            data_error,
-        ),
-        // A stale version.
-        (
-            id.as_str(),
-            wrong_version,
-            Some(spec("s1", &[])),
-            "Unknown: update out of sequence",
-        ),
-    ] {
-        let request = UpdateSecretRequest {
-            secret_id: secret_id.into(),
-            secret_version,
-            spec,
-        };
-        let result = Control::update_secret(&env.control, Request::new(request)).await;
-        assert_eq!(status_text(&result), expected);
-    }
+    // The name cannot change, not even in its case.
+    let name_error = "InvalidArgument: only updates to Labels are allowed: the name differs";
+    assert_eq!(status_text(&update("s2", &[]).await), name_error);
+    assert_eq!(status_text(&update("S1", &[]).await), name_error);
 
-    // The request may omit the data or repeat the stored bytes.
+    // Nor can the data.
+    let data_error = "InvalidArgument: only updates to Labels are allowed: the data differs; use \
+                   `swarmctl secret rotate`";
+    assert_eq!(status_text(&update("s1", &[7, 7]).await), data_error);
+
+    // The request may omit the data or repeat the stored bytes. The response never has them.
     for data in [&[][..], &[7, 7, 7]] {
-        let request = UpdateSecretRequest {
-            secret_id: id.clone(),
-            secret_version: current(),
-            spec: Some(spec("s1", data)),
-        };
-        let response = ok(Control::update_secret(&env.control, Request::new(request)).await);
+        let response = ok(update("s1", data).await);
         let returned = response.secret.unwrap().spec.unwrap();
         assert!(returned.data.is_empty());
+
+        // The new label is stored, and nothing else has changed.
         let stored = env.get::<Secret>(&id).unwrap();
         let stored = stored.spec.as_ref().unwrap();
         assert_eq!(stored.annotations, labelled("s1", &[("k", "v")]));

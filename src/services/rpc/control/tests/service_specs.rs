@@ -499,7 +499,7 @@ fn set_endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, por
 }
 
 #[tokio::test]
-async fn published_ports_are_validated() {
+async fn published_ports_must_be_distinct_and_suit_the_endpoint_mode() {
     use endpoint_spec::ResolutionMode::{Dnsrr, Vip};
     use port_config::PublishMode::{Host, Ingress};
     let env = Fixture::new();
@@ -511,12 +511,15 @@ async fn published_ports_are_validated() {
         }
     }
 
+    // Each case gives a service an endpoint mode and published ports, and has the start of the
+    // answer to its creation.
     let duplicate = "InvalidArgument: EndpointSpec: duplicate published ports provided";
     let cases: &[Case] = &[
         // An ingress port needs a virtual IP.
         (
             |s| set_endpoint(s, Dnsrr, &[port(80, Ingress)]),
-            "InvalidArgument: EndpointSpec: port published with ingress mode can't be used with dnsrr",
+            "InvalidArgument: EndpointSpec: port published with ingress mode can't be used with \
+             dnsrr",
         ),
         (|s| set_endpoint(s, Dnsrr, &[port(80, Host)]), "OK"),
         // A port is published once for each protocol, whatever its mode.
@@ -532,53 +535,43 @@ async fn published_ports_are_validated() {
             |s| set_endpoint(s, Vip, &[port(80, Ingress), port(80, Host)]),
             duplicate,
         ),
+        // Port 0 requests a dynamically assigned port, so it is never a duplicate.
         (
-            // Port 0 requests a dynamically assigned port, so it is never a duplicate.
             |s| set_endpoint(s, Vip, &[port(0, Ingress), port(0, Ingress)]),
             "OK",
         ),
-        // Numbers and enums out of range.
+    ];
+    assert_create_outcomes(&env, cases).await;
+}
+
+#[tokio::test]
+async fn port_fields_out_of_range_are_refused() {
+    /// Publishes a valid host port, after `change` has been applied to it.
+    fn publish(spec: &mut ServiceSpec, change: fn(&mut PortConfig)) {
+        let mut config = port(1, port_config::PublishMode::Host);
+        change(&mut config);
+        set_endpoint(spec, endpoint_spec::ResolutionMode::Vip, &[config]);
+    }
+
+    let env = Fixture::new();
+    env.put([ingress_network()]).await;
+    let cases: &[Case] = &[
+        // Port numbers have 16 bits.
         (
-            |s| set_endpoint(s, Vip, &[port(65_536, Host)]),
+            |s| publish(s, |port| port.published_port = 65_536),
             "InvalidArgument: EndpointSpec: published port 655",
         ),
         (
-            |s| {
-                set_endpoint(
-                    s,
-                    Vip,
-                    &[PortConfig {
-                        target_port: 70_000,
-                        ..port(1, Host)
-                    }],
-                )
-            },
+            |s| publish(s, |port| port.target_port = 70_000),
             "InvalidArgument: EndpointSpec: target port 70000 is above 65535",
         ),
+        // Neither enum has a value 4.
         (
-            |s| {
-                set_endpoint(
-                    s,
-                    Vip,
-                    &[PortConfig {
-                        publish_mode: 4,
-                        ..port(1, Host)
-                    }],
-                )
-            },
+            |s| publish(s, |port| port.publish_mode = 4),
             "InvalidArgument: publish mode: unknown value 4",
         ),
         (
-            |s| {
-                set_endpoint(
-                    s,
-                    Vip,
-                    &[PortConfig {
-                        protocol: 4,
-                        ..port(1, Host)
-                    }],
-                )
-            },
+            |s| publish(s, |port| port.protocol = 4),
             "InvalidArgument: port protocol: unknown value 4",
         ),
     ];

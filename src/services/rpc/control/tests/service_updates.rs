@@ -80,76 +80,47 @@ async fn scaling_keeps_the_previous_spec() {
 async fn invalid_updates_are_rejected() {
     let env = Fixture::new();
     let id = env.create(replicated_spec("web")).await.id;
-    let request_with = |change: fn(&mut ServiceSpec)| request(&env, &id, change);
-    let with_wrong_version = |request| UpdateServiceRequest {
-        service_version: WRONG_VERSION,
-        ..request
+
+    // Sends an update that would change nothing, after `change` has been applied to the request.
+    let outcome_with = async |change: fn(&mut UpdateServiceRequest)| {
+        let mut request = request(&env, &id, |_| {});
+        change(&mut request);
+        update(&env, request).await
     };
-    let unchanged = || request_with(|_| {});
 
-    for (request, expected) in [
-        // Requests that are incomplete, malformed or stale.
-        (
-            UpdateServiceRequest {
-                service_id: String::new(),
-                ..unchanged()
-            },
-            "InvalidArgument: invalid argument",
-        ),
-        (
-            UpdateServiceRequest {
-                service_version: None,
-                ..unchanged()
-            },
-            "InvalidArgument: invalid argument",
-        ),
-        (
-            UpdateServiceRequest {
-                spec: None,
-                ..unchanged()
-            },
-            "InvalidArgument: invalid argument",
-        ),
-        (
-            UpdateServiceRequest {
-                service_id: "nope".into(),
-                ..unchanged()
-            },
-            "NotFound: service nope not found",
-        ),
-        (
-            UpdateServiceRequest {
-                rollback: 7,
-                ..unchanged()
-            },
-            "InvalidArgument: rollback: unknown value 7",
-        ),
-        (
-            request_with(|s| s.mode = None),
-            "InvalidArgument: service mode must be set",
-        ),
-        (
-            with_wrong_version(request_with(|_| {})),
-            "Unknown: update out of sequence",
-        ),
-        // The name and the mode never change. A rename is reported before a stale version.
-        (
-            request_with(rename),
-            "Unimplemented: renaming services is not supported",
-        ),
-        (
-            with_wrong_version(request_with(rename)),
-            "Unimplemented: renaming services is not supported",
-        ),
-        (
-            request_with(|s| s.mode = Some(service_spec::Mode::Global(GlobalService {}))),
-            "Unimplemented: service mode change is not allowed",
-        ),
-    ] {
-        assert_eq!(update(&env, request).await, expected);
-    }
+    // A request needs an ID, a version and a spec.
+    let incomplete = "InvalidArgument: invalid argument";
+    assert_eq!(outcome_with(|r| r.service_id.clear()).await, incomplete);
+    assert_eq!(outcome_with(|r| r.service_version = None).await, incomplete);
+    assert_eq!(outcome_with(|r| r.spec = None).await, incomplete);
 
-    // None of them has changed the service.
+    // The ID and the version must be those of a stored service.
+    let unknown = outcome_with(|r| r.service_id = "nope".into()).await;
+    assert_eq!(unknown, "NotFound: service nope not found");
+    let stale = outcome_with(|r| r.service_version = WRONG_VERSION).await;
+    assert_eq!(stale, "Unknown: update out of sequence");
+
+    // The enum `Rollback` has no value 7.
+    let malformed = outcome_with(|r| r.rollback = 7).await;
+    assert_eq!(malformed, "InvalidArgument: rollback: unknown value 7");
+
+    // The mode can be neither dropped nor changed.
+    let without_mode = request(&env, &id, |s| s.mode = None);
+    let error = "InvalidArgument: service mode must be set";
+    assert_eq!(update(&env, without_mode).await, error);
+    let global = service_spec::Mode::Global(GlobalService {});
+    let with_other_mode = request(&env, &id, |s| s.mode = Some(global));
+    let error = "Unimplemented: service mode change is not allowed";
+    assert_eq!(update(&env, with_other_mode).await, error);
+
+    // The name never changes. That is reported even if the version is stale too.
+    let mut renamed = request(&env, &id, rename);
+    let error = "Unimplemented: renaming services is not supported";
+    assert_eq!(update(&env, renamed.clone()).await, error);
+    renamed.service_version = WRONG_VERSION;
+    assert_eq!(update(&env, renamed).await, error);
+
+    // None of these requests has changed the service.
     let service = env.get::<Service>(&id).unwrap();
     assert_eq!(service.spec, Some(replicated_spec("web")));
     assert_eq!(service.previous_spec, None);

@@ -37,144 +37,157 @@ async fn put_tasks(
     }
 }
 
+/// The task counts of a service.
+#[derive(Debug, Default, PartialEq)]
+struct Counts {
+    desired: u64,
+    running: u64,
+    completed: u64,
+}
+
+/// Asks for the statuses of services, and checks that the response has them in the same order.
+async fn counts_of<const N: usize>(env: &Fixture, ids: [&str; N]) -> [Counts; N] {
+    let request = Request::new(ListServiceStatusesRequest {
+        services: strings(&ids),
+    });
+    let statuses = ok(Control::list_service_statuses(&env.control, request).await).statuses;
+    let listed = Vec::from_iter(statuses.iter().map(|status| status.service_id.as_str()));
+    assert_eq!(listed, ids);
+    std::array::from_fn(|index| Counts {
+        desired: statuses[index].desired_tasks,
+        running: statuses[index].running_tasks,
+        completed: statuses[index].completed_tasks,
+    })
+}
+
+/// Returns counts without completed tasks, in the order of the "4/7" of `docker service ls`.
+fn running_of(running: u64, desired: u64) -> Counts {
+    Counts {
+        desired,
+        running,
+        completed: 0,
+    }
+}
+
 #[tokio::test]
-async fn counts_depend_on_service_mode() {
+async fn replicated_service_desires_its_scale_however_many_tasks_it_has() {
     let env = Fixture::new();
     let replicated = |replicas| Mode::Replicated(ReplicatedService { replicas });
-    let global = || Mode::Global(GlobalService {});
-    let replicated_job = |max_concurrent| {
-        Mode::ReplicatedJob(ReplicatedJob {
-            max_concurrent,
-            total_completions: 10,
-        })
-    };
-
-    // The services are named after their situation. A job also has its current iteration.
     env.put([
         service("converged", replicated(3), None),
         service("scaling-up", replicated(7), None),
-        service("global", global(), None),
-        service("global-starting", global(), None),
         service("scaling-down", replicated(2), None),
-        service("job", replicated_job(2), Some(0)),
-        service("job-rerun", replicated_job(2), Some(1)),
-        service("global-job", Mode::GlobalJob(GlobalJob {}), Some(0)),
     ])
     .await;
 
     // Each group of tasks has a count, a desired state, an observed state and a job iteration.
-    put_tasks(
-        &env,
-        "converged",
-        &[(3, Running, Running, None), (2, Shutdown, Complete, None)],
-    )
-    .await;
-    put_tasks(
-        &env,
-        "scaling-up",
-        &[(4, Running, Running, None), (3, Running, New, None)],
-    )
-    .await;
-    put_tasks(
-        &env,
-        "global",
-        &[
-            (2, Running, Running, None),
-            // The successor of a running task is not a further desired task.
-            (1, TaskState::Ready, New, None),
-            (3, Shutdown, Shutdown, None),
-        ],
-    )
-    .await;
-    put_tasks(
-        &env,
-        "global-starting",
-        &[(4, Running, Running, None), (1, Running, New, None)],
-    )
-    .await;
+    let tasks = [(3, Running, Running, None), (2, Shutdown, Complete, None)];
+    put_tasks(&env, "converged", &tasks).await;
+    let tasks = [(4, Running, Running, None), (3, Running, New, None)];
+    put_tasks(&env, "scaling-up", &tasks).await;
     put_tasks(&env, "scaling-down", &[(4, Running, Running, None)]).await;
 
-    // Jobs also have tasks of an earlier iteration, or of none.
-    put_tasks(
-        &env,
-        "job",
-        &[
-            (2, Complete, Running, Some(0)),
-            (4, Complete, Complete, Some(0)),
-            (1, Complete, Running, None),
-        ],
-    )
-    .await;
-    put_tasks(
-        &env,
-        "job-rerun",
-        &[
-            (1, Complete, Running, Some(1)),
-            (3, Complete, Complete, Some(1)),
-            (2, Complete, Running, Some(0)),
-            (5, Complete, Complete, Some(0)),
-        ],
-    )
-    .await;
-    put_tasks(
-        &env,
-        "global-job",
-        &[
-            (5, Complete, Running, Some(0)),
-            (3, Complete, Complete, Some(0)),
-        ],
-    )
-    .await;
+    let [converged, up, down] = counts_of(&env, ["converged", "scaling-up", "scaling-down"]).await;
+    assert_eq!(converged, running_of(3, 3));
+    assert_eq!(up, running_of(4, 7));
+    assert_eq!(down, running_of(4, 2));
+}
 
-    // These tasks have outlived their service.
-    put_tasks(
-        &env,
-        "removed",
-        &[(3, Running, Running, None), (1, Running, New, None)],
-    )
-    .await;
+#[tokio::test]
+async fn global_service_desires_the_tasks_that_are_meant_to_run() {
+    let env = Fixture::new();
+    let global = |id: &str| service(id, Mode::Global(GlobalService {}), None);
+    env.put([global("updating"), global("starting")]).await;
 
-    // The service, then its desired, running and completed tasks.
-    let expected = [
-        // A replicated service desires its scale, however many tasks it has.
-        ("converged", 3, 3, 0),
-        ("scaling-up", 7, 4, 0),
-        ("scaling-down", 2, 4, 0),
-        // A global service desires the tasks that are meant to run.
-        ("global", 2, 2, 0),
-        ("global-starting", 5, 4, 0),
-        // A job counts only its current iteration. A replicated one desires `max_concurrent` tasks.
-        ("job", 2, 2, 4),
-        ("job-rerun", 2, 1, 3),
-        ("global-job", 5, 5, 3),
-        // A service that does not exist desires nothing, and a service may be requested twice.
-        ("removed", 0, 3, 0),
-        ("unknown", 0, 0, 0),
-        ("converged", 3, 3, 0),
+    // Each group of tasks has a count, a desired state, an observed state and a job iteration.
+    let tasks = [
+        (2, Running, Running, None),
+        // The successor of a running task is not a further desired task.
+        (1, TaskState::Ready, New, None),
+        (3, Shutdown, Shutdown, None),
     ];
+    put_tasks(&env, "updating", &tasks).await;
+    let tasks = [(4, Running, Running, None), (1, Running, New, None)];
+    put_tasks(&env, "starting", &tasks).await;
 
-    let request = ListServiceStatusesRequest {
-        services: expected.iter().map(|(id, ..)| (*id).to_owned()).collect(),
-    };
-    let response = ok(Control::list_service_statuses(&env.control, Request::new(request)).await);
-    let counts: Vec<_> = response
-        .statuses
-        .iter()
-        .map(|s| {
-            (
-                s.service_id.as_str(),
-                s.desired_tasks,
-                s.running_tasks,
-                s.completed_tasks,
-            )
+    let [updating, starting] = counts_of(&env, ["updating", "starting"]).await;
+    assert_eq!(updating, running_of(2, 2));
+    assert_eq!(starting, running_of(4, 5));
+}
+
+#[tokio::test]
+async fn job_counts_only_the_tasks_of_its_current_iteration() {
+    let env = Fixture::new();
+    let (first_run, second_run) = (Some(0), Some(1));
+    let two_at_a_time = || {
+        Mode::ReplicatedJob(ReplicatedJob {
+            max_concurrent: 2,
+            total_completions: 10,
         })
-        .collect();
-    assert_eq!(counts, expected);
+    };
+    env.put([
+        service("job", two_at_a_time(), first_run),
+        service("rerun", two_at_a_time(), second_run),
+        service("global", Mode::GlobalJob(GlobalJob {}), first_run),
+    ])
+    .await;
+
+    // Each group of tasks has a count, a desired state, an observed state and a job iteration.
+    let tasks = [
+        (2, Complete, Running, first_run),
+        (4, Complete, Complete, first_run),
+        (1, Complete, Running, None),
+    ];
+    put_tasks(&env, "job", &tasks).await;
+    let tasks = [
+        (1, Complete, Running, second_run),
+        (3, Complete, Complete, second_run),
+        (2, Complete, Running, first_run),
+        (5, Complete, Complete, first_run),
+    ];
+    put_tasks(&env, "rerun", &tasks).await;
+    let tasks = [
+        (5, Complete, Running, first_run),
+        (3, Complete, Complete, first_run),
+    ];
+    put_tasks(&env, "global", &tasks).await;
+
+    // A replicated job desires `max_concurrent` tasks, and a global job its unfinished ones.
+    let [job, rerun, global] = counts_of(&env, ["job", "rerun", "global"]).await;
+    let with_completed = |completed, counts: Counts| Counts {
+        completed,
+        ..counts
+    };
+    assert_eq!(job, with_completed(4, running_of(2, 2)));
+    assert_eq!(rerun, with_completed(3, running_of(1, 2)));
+    assert_eq!(global, with_completed(3, running_of(5, 5)));
+}
+
+#[tokio::test]
+async fn each_requested_id_gets_a_status_even_without_a_service() {
+    // Three running tasks and a new one have outlived their service.
+    let env = Fixture::new();
+    let tasks = [(3, Running, Running, None), (1, Running, New, None)];
+    put_tasks(&env, "removed", &tasks).await;
+
+    // A service that does not exist desires nothing.
+    let [removed, unknown] = counts_of(&env, ["removed", "unknown"]).await;
+    assert_eq!(removed, running_of(3, 0));
+    assert_eq!(unknown, Counts::default());
+
+    // A service may be requested twice.
+    let web = service(
+        "web",
+        Mode::Replicated(ReplicatedService { replicas: 3 }),
+        None,
+    );
+    env.put([web]).await;
+    put_tasks(&env, "web", &[(3, Running, Running, None)]).await;
+    let twice = counts_of(&env, ["web", "web"]).await;
+    assert_eq!(twice, [running_of(3, 3), running_of(3, 3)]);
 
     // A request for no service returns nothing, rather than everything.
-    let empty = Request::new(ListServiceStatusesRequest::default());
-    let empty = ok(Control::list_service_statuses(&env.control, empty).await);
-    assert!(empty.statuses.is_empty());
+    assert!(counts_of(&env, []).await.is_empty());
 }
 
 #[tokio::test]

@@ -151,12 +151,10 @@ async fn task_without_its_secret_cannot_start_and_ended_task_gets_none() {
     }
 }
 
-#[tokio::test]
-async fn bad_variable_is_refused_by_its_name() {
+/// Returns a cluster whose secrets are named after what is wrong with them. "large" has 70,000
+/// bytes, and "blank" has 60,000 spaces.
+async fn with_unsuitable_secrets() -> Fixture {
     let env = Fixture::new();
-
-    // The secrets are named after what is wrong with them. "large" has 70,000 bytes, so two copies
-    // exceed the 128 KiB of one variable.
     let mut templated = stack_secret("templated", b"hunter2");
     templated.spec.get_or_insert_default().templating = Some(Driver::default());
     let mut external = stack_secret("external", b"");
@@ -171,65 +169,98 @@ async fn bad_variable_is_refused_by_its_name() {
         external,
     ])
     .await;
+    env
+}
 
-    // The service mounts `secret` as "db". Each refusal names the variable and the cause, and never
-    // quotes the secret.
-    for (secret, value, expected) in [
-        // Secrets that cannot be the value of a variable.
+/// Checks that a service which mounts `secret` as "db" cannot have the variable `KEY=value`. The
+/// error must name the variable and the `cause`, and never quote the secret.
+async fn assert_value_refused(env: &Fixture, secret: &str, value: &str, cause: &str) {
+    let spec = with_variable("web", secret, &format!("KEY={value}"));
+    let status = env.try_create(spec).await;
+    for part in ["InvalidArgument", "variable KEY", cause] {
+        assert!(status.contains(part), "{secret} {value}: {status}");
+    }
+    assert!(!status.contains("hunter2"), "{status}");
+}
+
+#[tokio::test]
+async fn bad_variable_is_refused_by_its_name() {
+    let env = with_unsuitable_secrets().await;
+
+    // Each row has the secret that is mounted as "db", a variable's value, and a part of the error.
+    for (secret, value, cause) in [
+        // A secret is looked up by its target, not by its name.
         ("good", r#"{{secret "good"}}"#, "mounts no secret"),
+        // A value must be text.
         ("nul", r#"{{secret "db"}}"#, "NUL"),
         ("good", r#"{{secret "db"}}{{"\x00"}}"#, "NUL"),
         ("binary", r#"{{secret "db"}}"#, "UTF-8"),
+        // Two copies exceed the 128 KiB that Linux allows for one variable.
         ("large", r#"{{secret "db"}}{{secret "db"}}"#, "131071 bytes"),
+        // The stored data of these secrets is not their value.
         ("templated", r#"{{secret "db"}}"#, "is a template"),
         ("external", r#"{{secret "db"}}"#, "has a driver"),
-        // Templates that do more than a plain lookup, or that read too much.
-        ("good", r#"{{secret "db" | urlquery}}"#, "plain"),
-        ("good", r#"{{secret "db" | trim | trim}}"#, "plain"),
-        ("good", r#"{{secret "db" | trim "x"}}"#, "plain"),
-        ("good", "{{.Node.Addr | trim}}", "plain"),
-        (
-            "blank",
-            r#"{{secret "db" | trim}}"#.repeat(9).as_str(),
-            "all together",
-        ),
-        ("good", r#"{{len (secret "db")}}"#, "plain"),
-        ("good", r#"{{$a := secret "db"}}"#, "plain"),
-        (
-            "good",
-            r#"{{secret "db"}}{{if .Task.ID}}{{.X}}{{end}}"#,
-            "plain",
-        ),
+        // A task has no such field.
         ("good", r#"{{secret "db"}}{{.Task.X}}"#, "field X"),
-        ("good", r#"{{define "a"}}{{secret "db"}}{{end}}"#, "plain"),
-        ("good", "{{if .Task.ID}}{{.Node.Addr}}{{end}}", "plain"),
-        ("good", "{{.Node.Labels}}", "plain"),
     ] {
-        let spec = with_variable("web", secret, &format!("KEY={value}"));
-        let status = env.try_create(spec).await;
-        for part in ["InvalidArgument", "variable KEY", expected] {
-            assert!(status.contains(part), "{secret} {value}: {status}");
-        }
-        assert!(!status.contains("hunter2"), "{status}");
+        assert_value_refused(&env, secret, value, cause).await;
     }
+}
 
-    // A variable needs a name. The size limits count all variables and all replicas.
+/// A value with a secret, or with the node's address or labels, can only have plain substitutions.
+#[tokio::test]
+async fn variable_that_computes_with_a_lookup_is_refused() {
+    let env = with_unsuitable_secrets().await;
+    for value in [
+        // The only function is a single `trim` of a secret.
+        r#"{{secret "db" | urlquery}}"#,
+        r#"{{secret "db" | trim | trim}}"#,
+        r#"{{secret "db" | trim "x"}}"#,
+        "{{.Node.Addr | trim}}",
+        r#"{{len (secret "db")}}"#,
+        // There are no assignments, conditions or definitions.
+        r#"{{$a := secret "db"}}"#,
+        r#"{{secret "db"}}{{if .Task.ID}}{{.X}}{{end}}"#,
+        "{{if .Task.ID}}{{.Node.Addr}}{{end}}",
+        r#"{{define "a"}}{{secret "db"}}{{end}}"#,
+        // A substitution is one label, not all of them.
+        "{{.Node.Labels}}",
+    ] {
+        assert_value_refused(&env, "good", value, "plain").await;
+    }
+}
+
+#[tokio::test]
+async fn variable_without_a_name_is_refused() {
+    let env = with_unsuitable_secrets().await;
     let nameless = with_variable("web", "good", r#"={{secret "db"}}"#);
+    let status = env.try_create(nameless).await;
+    assert!(status.contains("must have a name"), "{status}");
+}
+
+#[tokio::test]
+async fn size_limits_count_all_lookups_variables_and_replicas() {
+    let env = with_unsuitable_secrets().await;
+
+    // A task's variables can have 512 KiB together. Nine lookups of 60,000 bytes exceed that,
+    // although they are trimmed to nothing.
+    let trimmed = r#"{{secret "db" | trim}}"#.repeat(9);
+    assert_value_refused(&env, "blank", &trimmed, "all together").await;
+
+    // So do eight variables of 70,000 bytes.
     let mut many = with_variable("web", "large", PASSWORD);
     container_mut(&mut many).env = strings(&[PASSWORD; 8]);
+    let status = env.try_create(many).await;
+    assert!(status.contains("all together"), "{status}");
+
+    // One such variable is too much if each of 50,000 replicas gets a copy.
     let mut scaled = with_variable("web", "large", PASSWORD);
     let replicas = 50_000;
     scaled.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
         replicas,
     }));
-    for (spec, expected) in [
-        (nameless, "must have a name"),
-        (many, "all together"),
-        (scaled, "bytes of task specs"),
-    ] {
-        let status = env.try_create(spec).await;
-        assert!(status.contains(expected), "{expected}: {status}");
-    }
+    let status = env.try_create(scaled).await;
+    assert!(status.contains("bytes of task specs"), "{status}");
 }
 
 #[tokio::test]
