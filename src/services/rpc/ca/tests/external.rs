@@ -53,6 +53,7 @@ async fn external_ca_signs_node_certificates() {
     assert_eq!(external.requests().len(), 2);
 }
 
+/// If an external CA fails for a while, the nodes' requests stay pending and are signed later.
 #[tokio::test]
 async fn transient_failures_are_retried() {
     let (fixture, external) = with_external_ca().await;
@@ -73,7 +74,8 @@ async fn transient_failures_are_retried() {
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
 
-    // Step the signing loop by hand.
+    // Step the signing loop by hand, so that the test controls the time. A step plans a batch,
+    // performs it, and settles its outcome.
     let service = fixture.service.clone();
     let guard = SigningGuard::start(service.clone()).unwrap();
     let mut signing = SigningLoop::new(service, guard.term.clone());
@@ -81,6 +83,9 @@ async fn transient_failures_are_retried() {
     store
         .view(|view| signing.load(view, Now::system()))
         .unwrap();
+
+    // Lists the nodes that have their certificate. The others must still be waiting, and not have
+    // failed.
     let issued_node_numbers = || {
         let is_issued = |number: &usize| {
             let node = fixture.node(&format!("node{number:02}"));
@@ -98,7 +103,8 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
 
-    // All requests are retried after 10 s. The four that were not tried wait too, to spare the CA.
+    // The CA has seen one batch, and signed nothing. All requests now wait for 10 s, even the four
+    // that were not tried, to spare the CA.
     assert_eq!(issued_node_numbers().len(), 0);
     assert_eq!(external.requests().len(), 16);
     assert!(signing.plan(Now::system()).is_none());
@@ -114,7 +120,8 @@ async fn transient_failures_are_retried() {
     let work = signing.plan(later).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, later);
-    // Nodes that were not tried go first.
+
+    // The four nodes that were not tried have gone first.
     assert!(issued_node_numbers().ends_with(&[16, 17, 18, 19]));
 
     // The next batch finishes the rest.

@@ -36,6 +36,7 @@ async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode,
     Ok(response.await?.into_inner().node.unwrap())
 }
 
+/// The removal of a node can be undone, and the node then goes on with its old certificate.
 #[tokio::test]
 async fn removed_node_is_listed_and_restored() {
     // A worker joins.
@@ -47,6 +48,7 @@ async fn removed_node_is_listed_and_restored() {
     let credentials = security.current();
     let id = credentials.node_id().to_owned();
 
+    // Asks for a new certificate with the current one, as the worker would.
     let renew = || async {
         let managers = Address::tcp(&server.address);
         let (root, credential) = (
@@ -67,31 +69,29 @@ async fn removed_node_is_listed_and_restored() {
         .await;
     renew().await.unwrap();
 
-    // The removal is listed with its time and its user. Times may be off by a minute in a slow run.
+    // Once it is removed, the node is listed with its name and the user who has removed it.
     let before = Clock::system().unix_secs();
     remove(&control, &id).await;
     let listed = list_removed(&control).await;
-    assert_eq!(listed.len(), 1);
-    assert!((before..before + 60).contains(&listed[0].removed_unix_seconds));
-    let expires = listed[0].certificate_expires_unix_seconds;
-    // The listed expiry is that of the node's certificate. `validity` returns (start, end).
-    assert!(
-        (expires - credentials.validity().1).abs() <= 60,
-        "{listed:?}"
-    );
-    let expected = RemovedNode {
-        node_id: id.clone(),
-        name: "db-1".into(),
-        removed_by: "operator".into(),
-        ..listed[0].clone()
+    let [removed] = listed.as_slice() else {
+        panic!("{listed:?}");
     };
-    assert_eq!(listed[0], expected);
+    assert_eq!(removed.node_id, id);
+    assert_eq!(removed.name, "db-1");
+    assert_eq!(removed.removed_by, "operator");
+
+    // The list also has the time of the removal and the expiry of the certificate. Each may be off
+    // by a minute in a slow run.
+    assert!((before..before + 60).contains(&removed.removed_unix_seconds));
+    let (_, valid_until) = credentials.validity();
+    let expires = removed.certificate_expires_unix_seconds;
+    assert!((expires - valid_until).abs() <= 60, "{removed:?}");
 
     // A removed node cannot renew.
     let error = renew().await.unwrap_err().to_string();
     assert!(error.contains("join token"), "{error}");
 
-    // A restored node keeps its labels and can renew again.
+    // A restored node keeps its labels, is down until it connects, and can renew again.
     restore(&control, &id).await.unwrap();
     assert!(list_removed(&control).await.is_empty());
     let node = fixture.node(&id);
@@ -107,11 +107,23 @@ async fn removed_node_is_listed_and_restored() {
     // It can be restored only once.
     let again = restore(&control, &id).await.unwrap_err();
     assert_eq!(again.code(), Code::NotFound);
+}
 
-    // A node with an expired certificate cannot be restored.
+#[tokio::test]
+async fn removed_node_with_an_expired_certificate_cannot_be_restored() {
+    // A worker joins. Its first removal is undone, and its second is not.
+    let server = ListeningCa::new().await;
+    let control = control(&server.fixture);
+    let dir = tempfile::tempdir().unwrap();
+    let security = server.join(dir.path(), &server.worker_token).await.unwrap();
+    let id = security.current().node_id().to_owned();
     remove(&control, &id).await;
-    let clock = fixture.manager.security.clock();
-    clock.set_offset(100 * 86_400); // Certificates last 90 days.
+    restore(&control, &id).await.unwrap();
+    remove(&control, &id).await;
+
+    // Certificates last 90 days. After 100, the restore is refused and the node stays listed.
+    let clock = server.fixture.manager.security.clock();
+    clock.set_offset(100 * 86_400);
     let error = restore(&control, &id).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("expired"), "{error}");
