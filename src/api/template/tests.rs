@@ -79,6 +79,7 @@ fn valid_templates_expand() {
 
 #[test]
 fn invalid_templates_report_the_cause() {
+    // Each row has a template in the syntax of Go, and the whole error of its expansion.
     for (template, reason) in [
         // Fields that do not exist.
         (

@@ -219,8 +219,9 @@ async fn failed_job_task_in_slot_zero_names_its_replacement() {
     assert!(output.contains("replaced by task successor"), "{output}");
 }
 
-#[tokio::test]
-async fn each_stage_is_explained() {
+/// Returns a cluster with one task in each stage of its life. A task's ID is its service and its
+/// slot, such as `web5`.
+async fn with_task_in_each_stage() -> Fixture {
     // `web` has a constraint that no node meets, and `net` needs an address.
     let mut web = service("web", /* replicas */ 9, /* memory_mib */ 0);
     let constraints = vec!["node.labels.zone==a".to_owned()];
@@ -229,14 +230,16 @@ async fn each_stage_is_explained() {
         constraints,
         ..Placement::default()
     });
-    let mut networked = service("net", 1, 0);
+    let mut networked = service("net", /* replicas */ 1, /* memory_mib */ 0);
     let spec = networked.spec.get_or_insert_default();
     let networks = &mut spec.task.get_or_insert_default().networks;
     networks.push(NetworkAttachmentConfig::default());
 
-    // Store one task in each stage. A task's ID is its service and its slot, such as `web5`.
+    // The node `worker-2` is down.
     let mut down = node("worker-2", 0);
     down.status.get_or_insert_default().state = node_status::State::Down as i32;
+
+    // This task has failed, and has no replacement.
     let mut failed = task(&web, 5, TaskState::Failed, "worker-1");
     failed.desired_state = TaskState::Shutdown as i32;
     failed.status = Some(TaskStatus {
@@ -252,6 +255,7 @@ async fn each_stage_is_explained() {
         ..Meta::default()
     });
 
+    // A task is given by its service, slot, state and node.
     let tasks = vec![
         task(&networked, 1, TaskState::New, ""),
         task(&web, 1, TaskState::Pending, ""),
@@ -262,9 +266,14 @@ async fn each_stage_is_explained() {
         delayed,
     ];
     let nodes = vec![node("worker-1", 0), down];
-    let fixture = Fixture::new(nodes, vec![web, networked], tasks).await;
+    Fixture::new(nodes, vec![web, networked], tasks).await
+}
 
-    // Each task is explained by its stage and the reason why it is there.
+#[tokio::test]
+async fn each_stage_is_explained() {
+    let fixture = with_task_in_each_stage().await;
+
+    // Each row has a task, its stage, and a part of the reason why it is there.
     for (id, stage, reason) in [
         ("net1", "allocation", "waiting for the allocator"),
         (
@@ -291,17 +300,24 @@ async fn each_stage_is_explained() {
         assert!(output.contains(&format!("Stage:   {stage}\n")), "{output}");
         assert!(output.contains(reason), "{reason}: {output}");
     }
+}
 
-    // The explanation of the service sums them up.
+#[tokio::test]
+async fn explanation_of_a_service_sums_up_its_tasks() {
+    let fixture = with_task_in_each_stage().await;
     let output = fixture.explain_service("web").await;
+
     // `web3` is on a down node, so only `web4` counts. Slots 5 and 7 to 9 have no active task.
     assert!(output.contains("Running:  1 of 9\n"), "{output}");
     assert!(
         output.contains("4 replicas: their tasks have ended"),
         "{output}"
     );
+}
 
-    // An unknown task is an error.
+#[tokio::test]
+async fn unknown_task_cannot_be_explained() {
+    let fixture = with_task_in_each_stage().await;
     let missing = ExplainTaskRequest {
         task_id: "ghost".to_owned(),
     };

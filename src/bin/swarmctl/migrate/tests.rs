@@ -280,6 +280,8 @@ fn revert_finds_revocations_that_engines_would_ignore() {
     );
 }
 
+/// Before a cluster is handed back to Docker Engines as its managers, the operator is told which
+/// services rely on a feature that Engines lack.
 #[test]
 fn revert_names_the_stack_settings_that_engines_would_ignore() {
     // Returns a service with one label. Only the presence of the label matters, not its value.
@@ -305,7 +307,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     let job = service_spec::Mode::GlobalJob(GlobalJob {});
     let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
 
-    // A job iteration on a service that is no job marks its spec as held.
+    // `web` is waiting for its release command. That is stored as a job iteration on a service that
+    // is no job.
     let mut held = service(
         "web",
         "swarmmanager.release-command",
@@ -326,7 +329,9 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     );
     swarm_manager::api::stack::set_stopped(stopped.spec.get_or_insert_default(), true);
 
-    // The cluster uses each feature that Engines lack.
+    // `etcd` has a disruption budget, `report` has a schedule, and `db` belongs to a stack. The
+    // cluster also has a registry login, a volume that is awaited after a restore, and a variable
+    // of `db` that the managers fill in.
     let inventory = Inventory {
         services: vec![
             held,
