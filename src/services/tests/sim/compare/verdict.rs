@@ -151,102 +151,116 @@ fn example(docker: &[&str], ours: &str) -> Verdict {
     Verdict::of(&Story::parse("cluster hosts=2"), &docker, &run(ours))
 }
 
+/// Compares our run with Docker's runs, and checks in which outcomes ours is worse.
+///
+/// A run is a list of events, each with its second, its [`Kind`] and its details. For example,
+/// "9 up web.1#2" means that the second container of `web.1` became healthy after 9 s, and
+/// "9 > drain n1" is an operator's command. In the empty run, `web` just keeps serving.
+#[track_caller]
+fn assert_failures(docker: &[&str], ours: &str, expected: &[&str]) {
+    let failures = Vec::from_iter(example(docker, ours).failures());
+    assert_eq!(failures, expected, "{ours}");
+}
+
+/// Returns a run in which `web` exits at second 10, and is up again on `host` at second `at`.
+fn restart(at: u32, host: &str) -> String {
+    format!("10 exit web.1#1; {at} start web.1#2 {host} v1+mount:d; {at} up web.1#2")
+}
+
+#[test]
+fn outage_fails_a_story_only_beyond_the_tolerance() {
+    // An outage may exceed Docker's by 3 s. Docker has none here.
+    assert_failures(&[""], &restart(13, "n1"), &[]);
+    assert_failures(&[""], &restart(14, "n1"), &["web:below-scale"]);
+
+    // It may also exceed Docker's worst by a fifth, which is 6 s of these 30 s.
+    let slow = restart(40, "n1");
+    assert_failures(&["", &slow], &restart(46, "n1"), &[]);
+    assert_failures(&[&slow], &restart(47, "n1"), &["web:below-scale"]);
+
+    // The service `a` needs `web`, so it counts as down for as long as `web` is.
+    let site = "1 service a 1 -; 1 start a.1#9 n2 v1+needs:web; 1 up a.1#9";
+    let ours = format!("{site}; {}", restart(14, "n1"));
+    assert_failures(&[site], &ours, &["a:below-scale", "web:below-scale"]);
+}
+
 #[test]
 fn each_kind_of_harm_fails_a_story() {
-    // Compares our run with Docker's runs, and checks in which outcomes ours is worse. A run is a
-    // list of events, each with its second, its `timeline::Kind` and its details. For example, "9
-    // up web.1#2" means that the second container of `web.1` became healthy after 9 s.
-    let check = |docker: &[&str], ours: &str, expected: &[&str]| {
-        assert_eq!(
-            Vec::from_iter(example(docker, ours).failures()),
-            expected,
-            "{ours}"
-        );
-    };
+    // An update never ends.
+    assert_failures(&[""], "9 service web 1 updating", &["web:update-hangs"]);
 
-    // Returns a run in which `web` exits at second 10, and is up again on `host` at second `at`.
-    let restart = |at: u32, host: &str| {
-        format!("10 exit web.1#1; {at} start web.1#2 {host} v1+mount:d; {at} up web.1#2")
-    };
+    // A second container starts on the volume `d` while the first still runs.
+    assert_failures(&[""], "9 start web.1#2 n1 v1+mount:d", &["web:two-writers"]);
 
-    // An outage may exceed Docker's worst by 3 seconds or by a fifth, whichever is more.
-    check(&[""], &restart(13, "n1"), &[]);
-    check(&[""], &restart(14, "n1"), &["web:below-scale"]);
-    check(&["", &restart(40, "n1")], &restart(46, "n1"), &[]);
-    check(
-        &[&restart(40, "n1")],
-        &restart(47, "n1"),
-        &["web:below-scale"],
-    );
+    // A container serves on after its service was removed.
+    assert_failures(&[""], "9 > remove web", &["web:surplus"]);
 
-    // Each other harm fails under its own name.
-    check(&[""], "9 service web 1 updating", &["web:update-hangs"]);
-    check(&[""], "9 start web.1#2 n1 v1+mount:d", &["web:two-writers"]);
-    check(&[""], "9 > remove web", &["web:surplus"]);
-    check(&[""], "9 refused 4 no", &["line4:refused"]);
-    check(
-        &[""],
-        "9 > discard k; 9 start a.1#2 n1 v1+secret:k",
-        &["a:removed-secret"],
-    );
-    check(
-        &[""],
-        "9 start a.1#2 n1 v1 :80; 9 up a.1#2",
-        &["a:shared-address", "a:surplus", "web:shared-address"],
-    );
-    check(
-        &["9 asked web v2; 9 exit web.1#1; 9 start web.1#2 n1 v2; 9 up web.1#2"],
-        "9 asked web v2",
-        &["web:old-release"],
-    );
-    check(
-        &["9 > remove-node n1; 9 exit web.1#1"],
-        "9 > remove-node n1",
-        &["web:left-behind"],
-    );
-    check(
-        &["9 asked web v2"],
-        "9 asked web v2; 10 exec web",
-        &["web:stale-exec"],
-    );
+    // The request in line 4 of the story fails, with the error "no".
+    assert_failures(&[""], "9 refused 4 no", &["line4:refused"]);
 
-    // A service is also down while one that it needs is.
-    let site = "1 service a 1 -; 1 start a.1#9 n2 v1+needs:web; 1 up a.1#9";
-    check(
-        &[site],
-        &format!("{site}; {}", restart(14, "n1")),
-        &["a:below-scale", "web:below-scale"],
-    );
+    // A container starts with the secret `k`, which has been removed.
+    let ours = "9 > discard k; 9 start a.1#2 n1 v1+secret:k";
+    assert_failures(&[""], ours, &["a:removed-secret"]);
 
-    // The exception "waits-for-data" needs a lost host, and does not excuse the service's other
-    // outcomes.
+    // A container serves on the port of `web`. It is also surplus, because no service `a` exists.
+    let ours = "9 start a.1#2 n1 v1 :80; 9 up a.1#2";
+    let expected = ["a:shared-address", "a:surplus", "web:shared-address"];
+    assert_failures(&[""], ours, &expected);
+
+    // Only Docker rolls out the requested revision.
+    let docker = "9 asked web v2; 9 exit web.1#1; 9 start web.1#2 n1 v2; 9 up web.1#2";
+    assert_failures(&[docker], "9 asked web v2", &["web:old-release"]);
+
+    // Only Docker stops the container on a removed node.
+    let docker = "9 > remove-node n1; 9 exit web.1#1";
+    assert_failures(&[docker], "9 > remove-node n1", &["web:left-behind"]);
+
+    // A script runs a command in a container that still has the old revision.
+    let ours = "9 asked web v2; 10 exec web";
+    assert_failures(&["9 asked web v2"], ours, &["web:stale-exec"]);
+}
+
+/// Docker restarts `web` on another host, without its volume. We wait for the host that has the
+/// data, and the exception "waits-for-data" excuses that outage.
+#[test]
+fn waiting_for_data_is_excused_only_while_its_host_is_away() {
+    // There is no excuse if the host has never been away.
     let moved = restart(10, "n2");
-    check(&[&moved], &restart(30, "n1"), &["web:below-scale"]);
-    check(
-        &[&format!("9 > drain n1; {moved}")],
+    assert_failures(&[&moved], &restart(30, "n1"), &["web:below-scale"]);
+
+    // A drain of the host excuses the outage, but not that our container is slow to stop.
+    let docker = format!("9 > drain n1; {moved}");
+    assert_failures(
+        &[&docker],
         "9 > drain n1; 20 exit web.1#1",
         &["web:slow-drain"],
     );
-    check(
-        &[&format!("9 > drain n1; {moved}")],
-        "9 > drain n1; 9 exit web.1#1; 20 > activate n1",
-        &["web:below-scale", "web:old-release"],
-    );
 
-    // That exception ends soon after the host has returned: 5 s later it still holds, but not 15 s.
+    // Nor does it excuse a replica that never comes back after the host has.
+    let ours = "9 > drain n1; 9 exit web.1#1; 20 > activate n1";
+    assert_failures(&[&docker], ours, &["web:below-scale", "web:old-release"]);
+
+    // The host returns at second 20. The excuse still holds 5 s later, but not 15 s later.
     let returns_at = |at: u32| {
         format!(
             "9 > drain n1; 10 exit web.1#1; 20 > activate n1; \
-                 {at} start web.1#2 n1 v1+mount:d; {at} up web.1#2"
+             {at} start web.1#2 n1 v1+mount:d; {at} up web.1#2"
         )
     };
     let docker = format!("9 > drain n1; {moved}; 20 > activate n1");
-    check(&[&docker], &returns_at(25), &[]);
-    check(&[&docker], &returns_at(35), &["web:below-scale"]);
+    assert_failures(&[&docker], &returns_at(25), &[]);
+    assert_failures(&[&docker], &returns_at(35), &["web:below-scale"]);
+}
 
-    // The drain has missed the service in Docker's run. That excuses one stop, and no more.
-    check(&["5 > drain n2"], &format!("5 > drain n1; {moved}"), &[]);
-    check(&["9 > drain n2"], "9 > drain n1", &["web:slow-drain"]);
+/// The two runs may drain different hosts, so that only ours has to move `web`.
+#[test]
+fn drain_that_hits_only_our_run_excuses_one_stop() {
+    // Our container stops 5 s after the drain.
+    let ours = format!("5 > drain n1; {}", restart(10, "n2"));
+    assert_failures(&["5 > drain n2"], &ours, &[]);
+
+    // Our container never stops.
+    assert_failures(&["9 > drain n2"], "9 > drain n1", &["web:slow-drain"]);
 }
 
 #[test]
