@@ -265,6 +265,8 @@ mod tests {
     use crate::storage::By;
     use crate::storage::testutil::TestStore;
 
+    /// Every new leader makes sure that the cluster's initial objects exist. Only the first creates
+    /// them.
     #[tokio::test]
     async fn bootstrap_is_idempotent() {
         let cluster = TestCluster::new();
@@ -279,14 +281,14 @@ mod tests {
             ca_passphrases: Arc::default(),
             unlock_key: Some(key.clone()),
         };
+
+        // Bootstraps as the manager `leader`, and returns whether that has created the cluster.
         let creates_cluster = async |leader: &str| {
             let (store, config) = (store.store(), config(leader));
             ensure_initial_objects(&store, &config).await.unwrap()
         };
 
-        // The first leader creates the cluster, the default networks and its own node.
-        assert!(creates_cluster("first").await);
-        let applied = store.store().applied();
+        // Returns the stored clusters, networks and nodes.
         let objects = || {
             let read = store.store().view(|tx| -> Result<_, StoreError> {
                 let clusters = tx.find::<Cluster>(By::All)?;
@@ -295,6 +297,9 @@ mod tests {
             });
             read.unwrap()
         };
+
+        // The first leader creates the cluster, the default networks and its own node.
+        assert!(creates_cluster("first").await);
         let (clusters, networks, nodes) = objects();
         assert_eq!(clusters.len(), 1);
         assert_eq!(networks.len(), ["ingress", "bridge", "host"].len());
@@ -313,6 +318,7 @@ mod tests {
         );
 
         // A later leadership term of the same manager writes nothing.
+        let applied = store.store().applied();
         assert!(!creates_cluster("first").await);
         assert_eq!(objects(), (clusters.clone(), networks.clone(), nodes));
         assert_eq!(store.store().applied(), applied);

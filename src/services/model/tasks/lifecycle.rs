@@ -258,9 +258,8 @@ mod tests {
         })
     }
 
-    #[test]
-    fn new_task_copies_service_spec() {
-        // The cluster has a default log driver, and the service has a label and an endpoint.
+    /// Returns the task factory of a cluster whose default log driver is "from-cluster".
+    fn factory_with_log_driver() -> TaskFactory {
         let cluster = Cluster {
             spec: Some(ClusterSpec {
                 task_defaults: Some(TaskDefaults {
@@ -270,6 +269,16 @@ mod tests {
             }),
             ..Cluster::default()
         };
+        TaskFactory {
+            cluster: Some(Arc::new(cluster)),
+            ids: IdSource::default(),
+            now: NOW,
+        }
+    }
+
+    #[test]
+    fn new_task_copies_service_spec() {
+        // The service has a spec version, an endpoint and a label.
         let mut service = objects::service("web");
         service.spec_version = Some(Version { index: 7 });
         let spec = service.spec.get_or_insert_default();
@@ -278,15 +287,10 @@ mod tests {
         annotations
             .labels
             .insert("key".to_owned(), "value".to_owned());
-        let factory = TaskFactory {
-            cluster: Some(Arc::new(cluster)),
-            ids: IdSource::default(),
-            now: NOW,
-        };
 
-        // A new task has its service's spec, and the cluster's default log driver.
-        let task = factory.new_task(&service, /* slot */ 3, /* node_id */ "");
-        let spec = service.spec.clone().unwrap_or_default();
+        // Its new task is meant to run in the given slot, but has no node yet and is no job.
+        let task =
+            factory_with_log_driver().new_task(&service, /* slot */ 3, /* node_id */ "");
         assert!(crate::api::ids::is_valid_id(&task.id));
         assert_eq!((observed_state(&task), task.desired_state), (NEW, RUNNING));
         assert_eq!(
@@ -295,31 +299,33 @@ mod tests {
         );
         assert_eq!(status_time(&task), Some(NOW));
         assert_eq!((task.slot, task.node_id.as_str()), (3, ""));
-        assert_eq!(
-            (task.service_annotations.clone(), task.spec.clone()),
-            (spec.annotations, spec.task)
-        );
-        assert_eq!(task.spec_version, Some(Version { index: 7 }));
-        assert_eq!(
-            task.endpoint.clone().and_then(|endpoint| endpoint.spec),
-            spec.endpoint
-        );
-        assert_eq!(task.log_driver, driver("from-cluster"));
         assert_eq!(task.job_iteration, None);
 
-        // The service's own log driver takes precedence.
-        let task_spec = service
-            .spec
-            .get_or_insert_default()
-            .task
-            .get_or_insert_default();
-        task_spec.log_driver = driver("own");
-        assert_eq!(factory.new_task(&service, 1, "").log_driver, driver("own"));
+        // The task has a copy of each part of the service's spec.
+        let spec = service.spec.clone().unwrap_or_default();
+        assert_eq!(task.service_annotations, spec.annotations);
+        assert_eq!(task.spec, spec.task);
+        assert_eq!(task.spec_version, service.spec_version);
+        assert_eq!(task.endpoint().spec, spec.endpoint);
+    }
 
-        // An empty service in no cluster still gives a task with an endpoint.
+    #[test]
+    fn log_driver_of_a_service_overrides_that_of_the_cluster() {
+        let factory = factory_with_log_driver();
+        let log_driver = |service: &Service| factory.new_task(service, 1, "").log_driver;
+        let mut service = objects::service("web");
+        assert_eq!(log_driver(&service), driver("from-cluster"));
+
+        let spec = service.spec.get_or_insert_default();
+        spec.task.get_or_insert_default().log_driver = driver("own");
+        assert_eq!(log_driver(&service), driver("own"));
+    }
+
+    #[test]
+    fn task_of_an_empty_service_in_no_cluster_still_has_an_endpoint() {
         let without_cluster = TaskFactory {
             cluster: None,
-            ..factory
+            ..factory_with_log_driver()
         };
         let task = without_cluster.new_task(&Service::default(), 0, "node");
         assert_eq!(task.endpoint, Some(Endpoint::default()));

@@ -1219,8 +1219,28 @@ mod tests {
         }
     }
 
+    /// Returns the change `prefix`, such as "+task t", for each state that passes `filter`. An
+    /// object's ID ends in the name of its task's state.
+    fn for_states(prefix: &str, filter: fn(TaskState) -> bool) -> Vec<String> {
+        let states = STATES.into_iter().filter(|state| filter(*state));
+        states.map(|state| format!("{prefix}{state:?}")).collect()
+    }
+
+    /// Checks that the next message has exactly the changes of these groups, in any order.
+    #[track_caller]
+    fn assert_changes(set: &mut AssignmentSet, groups: &[Vec<String>]) {
+        let (mut changes, mut expected) = (take_changes(set), groups.concat());
+        changes.sort();
+        expected.sort();
+        assert_eq!(changes, expected);
+    }
+
+    /// A node holds a secret or config only while one of its tasks needs it.
     #[test]
     fn dependencies_are_sent_and_removed_according_to_task_state() {
+        let is_assigned = |state: TaskState| state >= TaskState::Assigned;
+        let has_ended = |state: TaskState| state > TaskState::Running;
+
         for style in [
             ReferenceStyle::Container,
             ReferenceStyle::References,
@@ -1228,81 +1248,51 @@ mod tests {
         ] {
             // There is a task in each state, with a secret and a config of its own and shared ones.
             let mut set = AssignmentSet::default();
-            let tasks: Vec<Task> = STATES
-                .iter()
-                .map(|state| {
-                    let number = *state as i32;
-                    let (own_secret, own_config) = (format!("s{number}"), format!("c{number}"));
-                    let secrets = [own_secret.as_str(), "shared"];
-                    let configs = [own_config.as_str(), "shared"];
-                    task(&format!("t{number}"), *state, style, &secrets, &configs)
-                })
-                .collect();
+            let tasks = STATES.map(|state| {
+                let (own_secret, own_config) = (format!("s{state:?}"), format!("c{state:?}"));
+                let secrets = [own_secret.as_str(), "shared"];
+                let configs = [own_config.as_str(), "shared"];
+                task(&format!("t{state:?}"), state, style, &secrets, &configs)
+            });
 
             // At first, the node gets all tasks from ASSIGNED on, and the dependencies of the live
-            // ones. A change reads "+task t1" for an update and "-task t1" for a removal.
-            tasks.iter().for_each(|task| {
+            // ones. A change begins with "+" for an update, and with "-" for a removal.
+            for task in &tasks {
                 update(&mut set, task);
-            });
-            let mut expected = Vec::new();
-            for state in STATES
-                .into_iter()
-                .filter(|state| *state >= TaskState::Assigned)
-            {
-                expected.push(format!("+task t{}", state as i32));
-                if is_live(state) {
-                    expected.push(format!("+secret s{}", state as i32));
-                    expected.push(format!("+config c{}", state as i32));
-                }
             }
-            expected.extend(["+secret shared".to_owned(), "+config shared".to_owned()]);
-            expected.sort();
-            let mut first = take_changes(&mut set);
-            first.sort();
-            assert_eq!(first, expected);
+            let expected = [
+                for_states("+task t", is_assigned),
+                for_states("+secret s", is_live),
+                for_states("+config c", is_live),
+                vec!["+secret shared".into(), "+config shared".into()],
+            ];
+            assert_changes(&mut set, &expected);
 
-            // After status-only updates: assigned tasks are resent, and dependencies used only by
-            // terminal tasks are removed.
-            for task in &tasks {
-                let state = TaskState::try_from(task.status().state).unwrap();
-                let relevant = update(&mut set, &with_state(task, state));
-                assert_eq!(
-                    relevant,
-                    state == TaskState::Assigned || state > TaskState::Running
-                );
+            // Now each task is written again with only a new status. The agent has reported every
+            // state itself but ASSIGNED, so only that task is resent. Ended tasks lose their own
+            // dependencies.
+            for (task, state) in tasks.iter().zip(STATES) {
+                let is_queued = update(&mut set, &with_state(task, state));
+                assert_eq!(is_queued, state == TaskState::Assigned || has_ended(state));
             }
-            let mut expected = vec![format!("+task t{}", TaskState::Assigned as i32)];
-            for state in STATES
-                .into_iter()
-                .filter(|state| *state > TaskState::Running)
-            {
-                expected.push(format!("-secret s{}", state as i32));
-                expected.push(format!("-config c{}", state as i32));
-            }
-            expected.sort();
-            let mut second = take_changes(&mut set);
-            second.sort();
-            assert_eq!(second, expected);
+            let expected = [
+                vec!["+task tAssigned".into()],
+                for_states("-secret s", has_ended),
+                for_states("-config c", has_ended),
+            ];
+            assert_changes(&mut set, &expected);
 
-            // After deletion: everything the agent could hold is removed.
-            for task in &tasks {
-                let sent = task.status().state >= TaskState::Assigned as i32;
-                assert_eq!(set.remove(&task.id), sent);
+            // Once the tasks are deleted, the agent is told to remove all that it could hold.
+            for (task, state) in tasks.iter().zip(STATES) {
+                assert_eq!(set.remove(&task.id), is_assigned(state));
             }
-            let mut expected = Vec::new();
-            for state in STATES
-                .into_iter()
-                .filter(|state| *state >= TaskState::Assigned)
-            {
-                for kind in ["task t", "secret s", "config c"] {
-                    expected.push(format!("-{kind}{}", state as i32));
-                }
-            }
-            expected.extend(["-secret shared".to_owned(), "-config shared".to_owned()]);
-            expected.sort();
-            let mut third = take_changes(&mut set);
-            third.sort();
-            assert_eq!(third, expected);
+            let expected = [
+                for_states("-task t", is_assigned),
+                for_states("-secret s", is_assigned),
+                for_states("-config c", is_assigned),
+                vec!["-secret shared".into(), "-config shared".into()],
+            ];
+            assert_changes(&mut set, &expected);
         }
     }
 

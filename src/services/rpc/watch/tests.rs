@@ -206,7 +206,8 @@ async fn filters_select_objects() {
     let store = test.store();
     let version = store.applied();
 
-    // Create the objects first. Each watch then replays their events from `version`.
+    // Create the tasks `web1`, `web2` and `db2`, which have the names of their services. Each watch
+    // below replays the events since `version`.
     let tasks = [("web", 1), ("web", 2), ("db", 2)].map(|(service, slot)| Task {
         id: format!("{service}{slot}"),
         annotations: annotations(service),
@@ -216,7 +217,7 @@ async fn filters_select_objects() {
     });
     create(&store, tasks).await;
 
-    // Watching a kind must not select another kind that starts with the same name.
+    // Define two custom kinds, and create one resource of each.
     let kinds = ["mykind2", "mykind"];
     create(
         &store,
@@ -238,35 +239,34 @@ async fn filters_select_objects() {
     )
     .await;
 
-    // Each watch delivers only the object that matches its kind and all its filters. `annotations`
-    // indexes an object's name under the custom key "tag".
-    let tag = SelectByCustom {
+    // Watches for creations of one kind, and returns the IDs in the first message.
+    let selected = async |kind: &str, filters: Vec<By>| {
+        let request = resuming(version, &request(kind, CREATE, filters));
+        let mut messages = watch(&store, request).await.unwrap();
+        ids(next(&mut messages).await)
+    };
+
+    // A slot is selected together with its service.
+    let slot = By::Slot(SelectBySlot {
+        service_id: "web".into(),
+        slot: 2,
+    });
+    assert_eq!(selected("task", vec![slot]).await, ["web2"]);
+
+    // An object must match all filters. `web2` matches only the first.
+    let both = vec![By::NamePrefix("w".into()), By::IdPrefix("web1".into())];
+    assert_eq!(selected("task", both).await, ["web1"]);
+
+    // `annotations` also indexes an object's name under the custom key "tag".
+    let tag = By::CustomPrefix(SelectByCustom {
         index: "tag".into(),
         value: "d".into(),
         ..Default::default()
-    };
-    for (kind, filters, expected) in [
-        (
-            "task",
-            vec![By::Slot(SelectBySlot {
-                service_id: "web".into(),
-                slot: 2,
-            })],
-            "web2",
-        ),
-        (
-            "task",
-            vec![By::NamePrefix("w".into()), By::IdPrefix("web1".into())],
-            "web1",
-        ),
-        ("task", vec![By::CustomPrefix(tag)], "db2"),
-        ("mykind", vec![], "mykind"),
-    ] {
-        let mut messages = watch(&store, resuming(version, &request(kind, CREATE, filters)))
-            .await
-            .unwrap();
-        assert_eq!(ids(next(&mut messages).await), [expected]);
-    }
+    });
+    assert_eq!(selected("task", vec![tag]).await, ["db2"]);
+
+    // A kind does not select another kind whose name begins with its own.
+    assert_eq!(selected("mykind", vec![]).await, ["mykind"]);
 }
 
 #[tokio::test(start_paused = true)]

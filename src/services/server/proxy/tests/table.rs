@@ -11,8 +11,8 @@ use crate::identity::pki::cert::Subject;
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{CertAndKey, Clock, PrivateKey};
 
-/// The callers that a method accepts.
-#[derive(Clone, Copy)]
+/// The callers that a method accepts, from the lowest level of access to the highest.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum Access {
     Anyone,
     Nodes,
@@ -32,7 +32,7 @@ fn access_of(path: &str) -> Access {
 }
 
 /// The certificate that a peer presents.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 enum PeerCert {
     NoCert,
     IncompleteSubject,
@@ -148,137 +148,100 @@ async fn status_code(
     status.expect("the response has a gRPC status").code()
 }
 
+const OUR_WORKER: PeerCert = PeerCert::Named("worker", WORKER, CLUSTER_ID);
+const OUR_MANAGER: PeerCert = PeerCert::Named("manager", MANAGER, CLUSTER_ID);
+
 #[tokio::test]
 async fn every_method_admits_only_its_allowed_callers() {
-    use Code::{Ok, PermissionDenied as Denied};
+    use Access::{Anyone, Managers, Nodes};
     use PeerCert::{IncompleteSubject, Named, NoCert};
-    let worker = Named("worker", WORKER, CLUSTER_ID);
-    let manager = Named("manager", MANAGER, CLUSTER_ID);
-    let removed = [WORKER, MANAGER].map(|unit| Named("removed", unit, CLUSTER_ID));
-    let foreign = [WORKER, MANAGER].map(|unit| Named("peer", unit, "another"));
 
-    // The codes for a caller that reaches only the `Access::Anyone` methods.
-    let open_only = [Ok, Denied, Denied];
-    // Columns: case name, the TLS peer, the caller for which it claims to forward, and the expected
-    // codes for `Anyone`, `Nodes` and `Managers` methods. "Foreign" means from another cluster.
-    let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
-        // Direct calls.
-        ("anonymous", NoCert, None, open_only),
-        ("incomplete subject", IncompleteSubject, None, open_only),
-        ("worker", worker, None, [Ok, Ok, Denied]),
-        ("manager", manager, None, [Ok, Ok, Ok]),
-        (
-            "no role",
-            Named("a", "swarm-ca", CLUSTER_ID),
-            None,
-            open_only,
-        ),
-        ("foreign worker", foreign[0], None, open_only),
-        ("foreign manager", foreign[1], None, open_only),
-        ("removed worker", removed[0], None, open_only),
-        ("removed manager", removed[1], None, open_only),
-        // A call that a manager forwards has the rights of its origin.
-        (
-            "forwarded for a worker",
-            manager,
-            Some(worker),
-            [Ok, Ok, Denied],
-        ),
-        (
-            "forwarded for a manager",
-            manager,
-            Some(manager),
-            [Ok, Ok, Ok],
-        ),
-        ("forwarded for anonymous", manager, Some(NoCert), open_only),
-        (
-            "forwarded for a foreign manager",
-            manager,
-            Some(foreign[1]),
-            open_only,
-        ),
-        (
-            "forwarded for a removed manager",
-            manager,
-            Some(removed[1]),
-            open_only,
-        ),
-        // No other peer may forward.
-        (
-            "worker forwarding for a manager",
-            worker,
-            Some(manager),
-            open_only,
-        ),
-        (
-            "worker forwarding for itself",
-            worker,
-            Some(worker),
-            open_only,
-        ),
-        (
-            "anonymous forwarding for a manager",
-            NoCert,
-            Some(manager),
-            open_only,
-        ),
-        (
-            "foreign manager forwarding for a manager",
-            foreign[1],
-            Some(manager),
-            open_only,
-        ),
-        (
-            "removed manager forwarding for a manager",
-            removed[1],
-            Some(manager),
-            open_only,
-        ),
-        (
-            "incomplete subject forwarding for a manager",
-            IncompleteSubject,
-            Some(manager),
-            open_only,
-        ),
-    ];
-
-    // Build the server of a leader, and that of a follower which would forward to it.
+    // Build the server of a leader.
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
     let factory = RequestFactory { cluster };
     let group = FakeGroup::new(1);
     group.become_leader();
     let leader = layered_service(group, node.security.clone());
+
+    // Calls every method as the TLS peer `peer`, which may claim to forward for `origin`. The
+    // methods up to the level `granted` must accept the call, and all others must deny it.
+    let check = async |peer: PeerCert, origin: Option<PeerCert>, granted: Access| {
+        for method in roles::all() {
+            let request = factory.request(method.path, peer, origin);
+            let code = status_code(leader.clone(), request).await;
+            let expected = if access_of(method.path) <= granted {
+                Code::Ok
+            } else {
+                Code::PermissionDenied
+            };
+            assert_eq!(code, expected, "{peer:?} for {origin:?}: {}", method.path);
+        }
+    };
+
+    // A truncated table of methods would make these checks prove nothing.
+    assert!(roles::all().len() > 60, "{}", roles::all().len());
+
+    // A node of this cluster has the rights of its role.
+    check(OUR_WORKER, None, Nodes).await;
+    check(OUR_MANAGER, None, Managers).await;
+
+    // A peer without a role reaches only the methods that are open to anyone.
+    check(NoCert, None, Anyone).await;
+    check(IncompleteSubject, None, Anyone).await;
+    check(Named("a", "swarm-ca", CLUSTER_ID), None, Anyone).await;
+
+    // The same goes for a node of another cluster, and for one that has been removed.
+    let foreign = |unit| Named("peer", unit, "another");
+    let removed = |unit| Named("removed", unit, CLUSTER_ID);
+    for unit in [WORKER, MANAGER] {
+        check(foreign(unit), None, Anyone).await;
+        check(removed(unit), None, Anyone).await;
+    }
+
+    // A call that a manager forwards has the rights of its origin.
+    check(OUR_MANAGER, Some(OUR_WORKER), Nodes).await;
+    check(OUR_MANAGER, Some(OUR_MANAGER), Managers).await;
+    check(OUR_MANAGER, Some(NoCert), Anyone).await;
+    check(OUR_MANAGER, Some(foreign(MANAGER)), Anyone).await;
+    check(OUR_MANAGER, Some(removed(MANAGER)), Anyone).await;
+
+    // No other peer may forward. A worker that claims to do so even loses its own rights.
+    check(OUR_WORKER, Some(OUR_MANAGER), Anyone).await;
+    check(OUR_WORKER, Some(OUR_WORKER), Anyone).await;
+    check(NoCert, Some(OUR_MANAGER), Anyone).await;
+    check(IncompleteSubject, Some(OUR_MANAGER), Anyone).await;
+    check(foreign(MANAGER), Some(OUR_MANAGER), Anyone).await;
+    check(removed(MANAGER), Some(OUR_MANAGER), Anyone).await;
+}
+
+#[tokio::test]
+async fn follower_authorizes_a_forwarded_call_but_does_not_forward_it_again() {
+    // Build the server of member 2, which follows member 1.
+    let cluster = TestCluster::new();
+    let node = cluster.node("node1", Role::Manager);
+    let factory = RequestFactory { cluster };
     let group = FakeGroup::new(2);
     group.put_member(1, "127.0.0.1:1", true);
     group.set_leader(Some(1));
     let follower = layered_service(group, node.security.clone());
 
-    // Guards against a truncated method table, which would make the loop prove nothing.
-    assert!(roles::all().len() > 60, "{}", roles::all().len());
-
-    // The leader answers each caller of each method as the table says.
+    // A manager forwards every method to it, once for a worker and once for a manager.
     for method in roles::all() {
-        for (name, peer, origin, codes) in callers {
-            let request = factory.request(method.path, peer, origin);
-            let expected = codes[access_of(method.path) as usize];
-            let code = status_code(leader.clone(), request).await;
-            assert_eq!(code, expected, "{name}: {}", method.path);
-        }
-
-        // A follower authorizes a forwarded request too, but refuses to forward it a second time.
-        for origin in [worker, manager] {
-            let request = factory.request(method.path, manager, Some(origin));
+        for (origin, granted) in [(OUR_WORKER, Access::Nodes), (OUR_MANAGER, Access::Managers)] {
+            let request = factory.request(method.path, OUR_MANAGER, Some(origin));
             let code = status_code(follower.clone(), request).await;
-            let is_manager = matches!(origin, Named(_, MANAGER, _));
-            let expected = if !is_manager && matches!(access_of(method.path), Access::Managers) {
-                Denied
+
+            // The origin's rights are checked first. Then the follower refuses the methods that it
+            // would have to forward, and serves the others itself.
+            let expected = if access_of(method.path) > granted {
+                Code::PermissionDenied
             } else if method.forward_remote {
                 Code::ResourceExhausted
             } else {
-                Ok
+                Code::Ok
             };
-            assert_eq!(code, expected, "forwarded twice: {}", method.path);
+            assert_eq!(code, expected, "{origin:?}: {}", method.path);
         }
     }
 }
