@@ -121,13 +121,11 @@ fn certificate_state(node: &Node) -> State {
     certificate.status.unwrap_or_default().state()
 }
 
-#[tokio::test]
-async fn renews_thirty_nodes_per_batch() {
-    let fixture = CaFixture::stopped().await;
-    // Three busy nodes and two batches of 30.
+/// Stores the 63 nodes `node00` to `node62`, and returns their IDs. The first three are busy: they
+/// already await a certificate. The others make two batches of 30.
+async fn create_many_nodes(fixture: &CaFixture) -> Vec<String> {
     let ids: Vec<String> = (0..63).map(|number| format!("node{number:02}")).collect();
     for (number, id) in ids.iter().enumerate() {
-        // The first three nodes are busy: they already await a certificate.
         let busy = [State::Renew, State::Pending, State::Rotate];
         let state = busy.get(number).copied().unwrap_or(State::Issued);
         let node = Node {
@@ -140,17 +138,27 @@ async fn renews_thirty_nodes_per_batch() {
         };
         fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    let before: Vec<_> = ids[..3].iter().map(|id| fixture.node(id)).collect();
+    ids
+}
 
-    // A rotation asks one batch of nodes to renew. `step` returns whether it had work to do.
+/// A root rotation asks nodes to renew by setting their certificate's state to `Rotate`. It asks
+/// only 30 at a time.
+#[tokio::test]
+async fn renews_thirty_nodes_per_batch() {
+    let fixture = CaFixture::stopped().await;
+    let ids = create_many_nodes(&fixture).await;
+    let busy_nodes: Vec<_> = ids[..3].iter().map(|id| fixture.node(id)).collect();
+
+    // A rotation begins with one batch. `step` returns whether it had work to do.
     let mut stepper = RotationStepper::new(&fixture);
     assert!(!stepper.step().await, "there is no rotation");
     let first = fixture.start_rotation().await;
     assert!(stepper.step().await);
     assert!(!stepper.step().await, "one batch per interval");
+
     // node02 was in `Rotate` from the start; the batch adds node03 to node32.
     assert_eq!(fixture.count_certificates(State::Rotate), 1 + 30);
-    for (id, before) in ids.iter().zip(&before) {
+    for (id, before) in ids.iter().zip(&busy_nodes) {
         assert_eq!(fixture.node(id), *before, "busy nodes are untouched");
     }
 
@@ -158,31 +166,46 @@ async fn renews_thirty_nodes_per_batch() {
     for id in &ids[..31] {
         fixture.report_issuer(id, &first.ca_cert).await;
     }
-    let second = fixture.start_rotation().await;
+    fixture.start_rotation().await;
     assert!(stepper.step().await);
-    // node31 and node32 are still in `Rotate` from the first batch.
+
+    // The new batch is node00 to node29. node31 and node32 are still in `Rotate` from the first.
     assert_eq!(fixture.count_certificates(State::Rotate), 2 + 30);
     let states = ids[..30]
         .iter()
         .map(|id| certificate_state(&fixture.node(id)));
     assert!(states.into_iter().all(|state| state == State::Rotate));
+}
 
-    // All but one node rotate. A new leader sees the same state.
+#[tokio::test]
+async fn rotation_ends_when_its_last_pending_node_is_removed() {
+    // A second rotation replaces the first, and asks its first batch of nodes to renew.
+    let fixture = CaFixture::stopped().await;
+    let ids = create_many_nodes(&fixture).await;
+    let mut stepper = RotationStepper::new(&fixture);
+    let first = fixture.start_rotation().await;
+    fixture.report_issuer(&ids[0], &first.ca_cert).await;
+    let second = fixture.start_rotation().await;
+    assert!(stepper.step().await);
+
+    // All nodes but node00 rotate. That node has been asked, so there is nothing left to do.
     for id in &ids[1..] {
         fixture.report_issuer(id, &second.ca_cert).await;
     }
     assert!(!stepper.step().await);
+
+    // A new leader also just waits for node00.
     let mut stepper = RotationStepper::new(&fixture);
     assert!(!stepper.step().await, "renewal already requested");
     assert_eq!(certificate_state(&fixture.node(&ids[0])), State::Rotate);
     assert!(fixture.stored_root().root_rotation.is_some());
     let (cluster, nodes) = cluster_and_nodes(&fixture);
     let progress = Progress::of(&cluster, &nodes).unwrap();
-    assert_eq!(progress.nodes, 63);
-    assert_eq!(progress.rotated(), 62);
+    assert_eq!(progress.nodes, ids.len());
+    assert_eq!(progress.rotated(), ids.len() - 1);
     assert_eq!(progress.pending[0].node_id, ids[0]);
 
-    // Removing the last pending node completes the rotation immediately.
+    // Removing that node completes the rotation at once, and the second root becomes the cluster's.
     let last = ids[0].clone();
     fixture
         .store
@@ -237,44 +260,25 @@ fn cluster_and_nodes(fixture: &CaFixture) -> (Cluster, Vec<Node>) {
 async fn progress_explains_pending_nodes() {
     use crate::api::types::{NodeStatus, node_status::State as Status};
     let fixture = CaFixture::stopped().await;
-    let description = |hostname: &str, tls_info| {
+
+    // A node that has registered describes itself. Only an old Engine omits its TLS information.
+    let old_engine = || Some(NodeDescription::default());
+    let registered = || {
         Some(NodeDescription {
-            hostname: hostname.into(),
-            tls_info,
+            tls_info: Some(NodeTlsInfo::default()),
             ..Default::default()
         })
     };
-    let old_issuer = || Some(NodeTlsInfo::default());
 
-    // Store one node for each reason, in the order of `expected` below. The hostname hints at the
-    // reason. Only an old Engine describes itself without TLS information.
+    // Store one node for each reason in `expected` below. The columns are the node's ID, its
+    // description, its status, and the state of its certificate.
     for (id, description, status, certificate) in [
         ("a", None, Status::Unknown, State::Issued),
-        (
-            "b",
-            description("away", old_issuer()),
-            Status::Down,
-            State::Rotate,
-        ),
-        ("c", description("old", None), Status::Ready, State::Rotate),
-        (
-            "d",
-            description("asked", old_issuer()),
-            Status::Ready,
-            State::Rotate,
-        ),
-        (
-            "e",
-            description("busy", old_issuer()),
-            Status::Ready,
-            State::Renew,
-        ),
-        (
-            "f",
-            description("next", old_issuer()),
-            Status::Ready,
-            State::Issued,
-        ),
+        ("b", registered(), Status::Down, State::Rotate),
+        ("c", old_engine(), Status::Ready, State::Rotate),
+        ("d", registered(), Status::Ready, State::Rotate),
+        ("e", registered(), Status::Ready, State::Renew),
+        ("f", registered(), Status::Ready, State::Issued),
     ] {
         let node = Node {
             id: id.into(),
@@ -300,17 +304,17 @@ async fn progress_explains_pending_nodes() {
     fixture.start_rotation().await;
     let (cluster, nodes) = cluster_and_nodes(&fixture);
     let pending = Progress::of(&cluster, &nodes).unwrap().pending;
-    let reasons: Vec<_> = pending.iter().map(|node| node.reason.as_str()).collect();
     let expected = [
-        "has never registered",
-        "is DOWN; start it, or remove it",
-        "its engine is too old",
-        "was asked to renew",
-        "is waiting for its certificate",
-        "is queued for renewal",
+        ("a", "has never registered"),
+        ("b", "is DOWN; start it, or remove it"),
+        ("c", "its engine is too old"),
+        ("d", "was asked to renew"),
+        ("e", "is waiting for its certificate"),
+        ("f", "is queued for renewal"),
     ];
-    for (reason, expected) in reasons.iter().zip(expected) {
-        assert!(reason.contains(expected), "{reason}");
+    for (node, (id, reason)) in pending.iter().zip(expected) {
+        assert_eq!(node.node_id, id);
+        assert!(node.reason.contains(reason), "{id}: {}", node.reason);
     }
     assert_eq!(pending.len(), expected.len());
 }
@@ -401,49 +405,25 @@ async fn served_root(server: &ListeningCa) -> Vec<u8> {
     response.await.unwrap().into_inner().certificate
 }
 
-#[tokio::test]
-async fn nodes_that_miss_end_of_rotation_keep_access() {
-    let server = ListeningCa::new().await;
-    let fixture = &server.fixture;
-    let worker = JoinedNode::join(&server, &server.worker_token).await;
-    let manager = JoinedNode::join(&server, &server.manager_token).await;
-
-    // The start of a rotation changes neither the served root nor the join tokens.
-    let old = fixture.stored_root();
-    let next = fixture.start_rotation().await;
-    let during = fixture.stored_root();
-    assert_eq!(during.join_tokens, old.join_tokens);
-    assert_eq!(served_root(&server).await, old.ca_cert);
-
-    // This connection must survive the rotation.
-    let address = Address::tcp(&server.address);
-    let client = connect(&address, TransportSecurity::node(&worker.security));
-    let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
-
-    // The rotation ends once all nodes have renewed.
-    let ca_manager = JoinedNode::register_ca_manager(fixture).await;
-    for node in [&worker, &manager] {
-        node.renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])
-            .await;
+/// Completes the rotation in progress, by renewing the certificates of `nodes` and then that of the
+/// CA's own manager. `roots` are the old root and the new one.
+async fn finish_rotation(server: &ListeningCa, nodes: &[&JoinedNode], roots: [&Vec<u8>; 2]) {
+    let ca_manager = JoinedNode::register_ca_manager(&server.fixture).await;
+    for node in nodes {
+        node.renew_under_new_root(server, roots).await;
     }
-    let mut stepper = RotationStepper::new(fixture);
-    assert!(stepper.step().await);
-    // Only the CA's own manager still has to renew.
-    assert_eq!(fixture.count_certificates(State::Rotate), 1);
-    ca_manager
-        .renew_under_new_root(&server, [&old.ca_cert, &next.ca_cert])
-        .await;
-    assert!(stepper.step().await);
 
-    // The end of the rotation has replaced the root and the tokens.
-    let new = fixture.stored_root();
-    assert_eq!(served_root(&server).await, next.ca_cert);
-    let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
-    assert!(tokens.worker != old_tokens.worker && tokens.manager != old_tokens.manager);
-    let digest = crate::identity::pki::cert::sha256(&next.ca_cert);
-    assert_eq!(JoinToken::parse(&tokens.worker).unwrap().digest, digest);
+    // Only the CA's own manager still has to be asked.
+    let mut stepper = RotationStepper::new(&server.fixture);
+    assert!(stepper.step().await);
+    assert_eq!(server.fixture.count_certificates(State::Rotate), 1);
+    ca_manager.renew_under_new_root(server, roots).await;
+    assert!(stepper.step().await);
+}
 
-    // Wait until the CA signs with the new root alone.
+/// Waits until the CA signs with the new root alone. It reloads its signer some time after the end
+/// of a rotation, and from then on appends no cross-signed intermediate to a certificate.
+async fn wait_for_new_signer(fixture: &CaFixture, manager: &JoinedNode) {
     let signer_reloaded = async {
         let csr = new_csr();
         loop {
@@ -451,7 +431,6 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
             let id = fixture.issue(caller, &csr, "").await.unwrap().node_id;
             let response = fixture.status(&id).await.unwrap();
             let bundle = response.certificate.unwrap().certificate;
-            // The reloaded signer no longer appends the cross-signed intermediate.
             if X509::parse_bundle(&bundle).unwrap().len() == 1 {
                 return;
             }
@@ -460,12 +439,60 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     tokio::time::timeout(TIMEOUT, signer_reloaded)
         .await
         .unwrap();
+}
 
-    // Neither node has seen the rotation end, so neither can verify new certificates. The worker
-    // fetches the root. The manager fails, because it learns the root through raft.
+#[tokio::test]
+async fn served_root_and_join_tokens_change_only_when_a_rotation_ends() {
+    let server = ListeningCa::new().await;
+    let fixture = &server.fixture;
+
+    // The start of a rotation changes neither the served root nor the join tokens.
+    let old = fixture.stored_root();
+    let next = fixture.start_rotation().await;
+    let during = fixture.stored_root();
+    assert_eq!(during.join_tokens, old.join_tokens);
+    assert_eq!(served_root(&server).await, old.ca_cert);
+
+    // Its end replaces both.
+    finish_rotation(&server, &[], [&old.ca_cert, &next.ca_cert]).await;
+    let new = fixture.stored_root();
+    assert_eq!(served_root(&server).await, next.ca_cert);
+    let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
+    assert!(tokens.worker != old_tokens.worker && tokens.manager != old_tokens.manager);
+
+    // A token has the digest of the root, by which a joining node recognizes the cluster.
+    let digest = crate::identity::pki::cert::sha256(&next.ca_cert);
+    assert_eq!(JoinToken::parse(&tokens.worker).unwrap().digest, digest);
+}
+
+/// A node that has not learned of the end of a rotation still trusts only the old root. It must
+/// keep its connections, accept its peers, and be able to catch up.
+#[tokio::test]
+async fn nodes_that_miss_end_of_rotation_keep_access() {
+    // A worker and a manager join, and a rotation begins.
+    let server = ListeningCa::new().await;
+    let fixture = &server.fixture;
+    let worker = JoinedNode::join(&server, &server.worker_token).await;
+    let manager = JoinedNode::join(&server, &server.manager_token).await;
+    let old = fixture.stored_root();
+    let next = fixture.start_rotation().await;
+
+    // The worker opens a connection, which must survive the rotation.
+    let address = Address::tcp(&server.address);
+    let client = connect(&address, TransportSecurity::node(&worker.security));
+    let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
+
+    // Both nodes renew their certificates, and the rotation ends without their being told.
+    finish_rotation(&server, &[&worker, &manager], [&old.ca_cert, &next.ca_cert]).await;
+    wait_for_new_signer(fixture, &manager).await;
+
+    // Neither node can verify its next certificate. The worker fetches the new root, and so renews.
+    // Its chain is then a single certificate, without the intermediate.
     worker.renew(&server).await.unwrap();
     assert_eq!(worker.root_file(), next.ca_cert);
     assert_eq!(X509::parse_bundle(&worker.chain()).unwrap().len(), 1);
+
+    // The manager cannot renew yet, because it learns the root only through raft.
     let error = manager.renew(&server).await.unwrap_err();
     assert!(error.contains("unknown authority"), "{error}");
     assert_eq!(manager.root_file(), old.ca_cert);
