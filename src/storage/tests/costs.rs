@@ -106,7 +106,8 @@ async fn deleted_objects_use_no_space() {
     const PER_KIND: u64 = 20;
     let store = TestStore::new();
     for cycle in 0..5 {
-        // Create objects of four kinds. Each cycle gives the same IDs other names.
+        // Create objects of four kinds. Each cycle gives the same IDs other names, so an index
+        // entry that is left over would not be overwritten.
         let mut batch = store.batch();
         for number in 0..PER_KIND {
             let name = format!("service-{cycle}-{number}");
@@ -121,11 +122,12 @@ async fn deleted_objects_use_no_space() {
         }
         batch.commit().await.unwrap();
 
-        // At least three quarters are cached, so the check for an empty cache below is meaningful.
+        // At least three quarters of the `4 * PER_KIND` objects are cached, so the check for an
+        // empty cache below is meaningful.
         let (cached_count, _) = store.cached_objects();
         assert!(cached_count as u64 >= 3 * PER_KIND);
 
-        // Delete them all.
+        // Delete them all, by the IDs that `indexed_objects` gave them.
         let removed = store.update::<_, StoreError>(|tx| {
             for number in 0..PER_KIND {
                 tx.delete::<Service>(&format!("s{number}"))?;

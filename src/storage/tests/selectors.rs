@@ -187,6 +187,8 @@ mod counted {
     async fn selectors_are_correct_with_many_tasks() {
         const PER_NODE: u64 = 100;
         const SERVICES: u64 = 7;
+
+        // `scaled` shrinks the count in quick runs. The minimum ensures that "node3" exists.
         let nodes = scaled(50_000).max(1000) as u64 / PER_NODE;
         let total = nodes * PER_NODE;
 
@@ -231,7 +233,7 @@ mod counted {
         let failed = find(By::TaskState(TaskState::Failed));
         assert_eq!(failed, matching(&|n| state(n) == TaskState::Failed));
 
-        // All tasks have the same desired state, and a slot has a single task.
+        // All tasks have the same desired state. A slot, here an arbitrary one, has a single task.
         let desired = By::DesiredState(TaskState::Running);
         let count = store.view(|tx| tx.count::<Task>(desired)).unwrap();
         assert_eq!(count as u64, total);
@@ -254,6 +256,8 @@ mod counted {
         moved.await.unwrap();
         assert_eq!(find(By::NodeId("node3".into())), on_node[1..]);
         assert_eq!(find(By::NodeId("elsewhere".into())), [moved_id]);
+
+        // The store's own consistency check finds no fault either.
         assert!(store.check().unwrap().is_clean());
     }
 }

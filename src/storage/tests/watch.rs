@@ -217,7 +217,8 @@ mod counted {
         let transactions = scaled(10_000) as u64;
 
         // A writer cycles through the tasks. It creates a task that is missing, and otherwise
-        // updates it, or deletes it in every fifth transaction.
+        // updates its slot, or deletes it in every fifth transaction. `TASKS` is not a multiple of
+        // five, so the deletions hit different tasks in each cycle.
         let writer = tokio::spawn({
             let store = store.store();
             async move {
@@ -242,8 +243,8 @@ mod counted {
             }
         });
 
-        // Subscribe at various points while the writer runs. Each subscriber starts with the index
-        // and the tasks of its view.
+        // Subscribe at various points while the writer runs. Each subscriber starts with the raft
+        // index and the tasks of its view.
         let mut subscribers = Vec::new();
         while !writer.is_finished() && subscribers.len() < SUBSCRIBERS_MAX {
             let (state, events) = store.view_and_watch(&[Interest::Table(Table::Task)], |tx| {

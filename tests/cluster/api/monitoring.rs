@@ -113,7 +113,8 @@ pub fn wait_no_findings(node: &Swarmd) {
 }
 
 /// In a cluster of two managers, losing either costs the quorum. Doctor must still answer and name
-/// the cause, and the commands that it suggests must clear its findings.
+/// the cause: a manager that is down, or one that is locked. Doctor also reports a certificate that
+/// nears its expiry meanwhile. The commands that it suggests must clear its findings.
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
@@ -126,7 +127,8 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     // The three default networks are `ingress`, `bridge` and `host`.
     wait_metric(&nodes[1], "swarm_manager_networks_total 3\n");
 
-    // After a cold start, the first manager names the one that it waits for.
+    // Kill both managers, and start only the first. Its second finding, `manager_unreachable`, has
+    // the address of the manager that it waits for.
     kill_together(&mut nodes);
     nodes[0].spawn();
     let no_quorum = ["quorum_lost", "manager_unreachable"];
@@ -148,6 +150,8 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         .lines()
         .filter(|line| line.starts_with("swarm_manager_"));
     assert!(gauges.all(|line| line.ends_with(" 0")), "{metrics}");
+
+    // `commands` extracts the shell commands from a finding's suggested fix.
     let unlock = commands(&locked, "manager_locked").remove(0);
 
     // The first manager suggests the same unlock command once it has probed the second. Until then
@@ -163,7 +167,8 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     // One manager is reachable and two are needed, so the margin is -1.
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
-    // Doctor's command unlocks the second manager, which clears the findings.
+    // Doctor's command, given the key on its standard input, unlocks the second manager. That
+    // clears the findings.
     let [_, key_file] = write_unlock_key(&nodes[1], &key);
     let unlock = format!("{unlock} <{key_file}");
     run(&nodes[1], &unlock);
@@ -173,7 +178,8 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     nodes[1].kill();
     wait_findings(&nodes[0], EXIT_CRITICAL, &no_quorum);
 
-    // After 85 days, doctor reports that the certificate is about to expire.
+    // Move the clocks 85 days ahead. Doctor reports that the first manager's certificate is about
+    // to expire.
     nodes.iter().for_each(|node| node.set_clock(85 * DAY_SECS));
     let findings = wait_findings(
         &nodes[0],
@@ -181,7 +187,8 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         &["quorum_lost", "manager_unreachable", "certificate_expiring"],
     );
 
-    // Once the quorum is back, doctor's command renews it.
+    // Restore the quorum: the second manager starts locked, and needs unlocking again. Doctor's
+    // command, `swarmctl node renew`, then renews the certificate.
     nodes[1].start_and_wait_for_socket();
     run(&nodes[1], &unlock);
     wait_converged(&nodes);

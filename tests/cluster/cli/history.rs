@@ -30,15 +30,19 @@ fn shell(node: &Swarmd) -> impl Fn(&str) -> Result<String, String> + use<> {
 }
 
 /// `swarmctl history restore` undoes updates from the cluster's own history, and a removal from a
-/// backup. The history keeps a removed secret's value, but only `--show-secrets` prints it.
+/// backup. The history keeps a removed secret's value until `history purge` deletes it. Only
+/// `--show-secrets` prints that value: no other output of `swarmctl` or `swarm-db` has it, nor does
+/// the log.
 #[test]
 fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() {
     let mut node = Swarmd::start(&["--executor=sim"]);
-    // In these scripts, `ctl` is `swarmctl` and `db` is `swarm-db`.
+    // In these scripts, `ctl` is `swarmctl` and `db` is `swarm-db`. A script runs in the node's
+    // directory, stops at its first failure, and returns its stdout and stderr.
     let try_sh = shell(&node);
     let sh = |script: &str| try_sh(script).expect(script);
 
-    // Create a stack, note the time, and change a variable and the scale.
+    // Create the stack `shop`, with the secret `key` and the service `web`. Note the time in the
+    // file `between`, and then change a variable and the scale.
     sh(&format!(
         "stack=com.docker.stack.namespace=shop; echo 'a long passphrase' > passphrase
         printf {VALUE} | ctl secret create --label $stack key -
@@ -64,7 +68,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let spec = sh("ctl service inspect web --format '{{.Spec.TaskTemplate.ContainerSpec.Env}}'");
     assert_contains(&spec, "A=first");
 
-    // The history lists the restore as one more update, and says who created the service.
+    // The history lists the restore as one more update. It also says who created the service: this
+    // test's user, through the control socket.
     let changes = node.ctl_json(&["history", "service/web"]);
     let rows = changes.as_array().unwrap();
     let verbs = Vec::from_iter(rows.iter().map(|row| row["verb"].clone()));
@@ -73,8 +78,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     assert_eq!(creator["user"], sh("id -un"));
     assert_eq!(creator["listener"], "control");
 
-    // Remove the stack between two backups, of which the first is encrypted. A second removal is
-    // refused.
+    // Remove the stack between two backups: `sealed`, which is encrypted, and `removed`. A second
+    // removal is refused, which the check of the log at the end relies on.
     sh(
         "ctl backup create --dir $PWD/sealed --passphrase-file passphrase
         ctl service rm web; ctl secret rm key
@@ -82,7 +87,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     );
     assert!(try_sh("ctl service rm web; ctl secret rm key").is_err());
 
-    // Only `--show-secrets` reveals the value that the history has kept.
+    // Only `--show-secrets` reveals the value that the history has kept. The history's records are
+    // resources of the kind `swarmmanager.history`, so that text proves that the loop printed them.
     let shown = sh(
         "ctl history; ctl history --format json; ctl history diff key
         ctl history restore --stack shop --dry-run
@@ -101,7 +107,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
         VALUE_BASE64,
     );
 
-    // `swarm-db` decodes the history's records, but hides secrets and variables.
+    // `swarm-db` decodes the history's records, such as that of the removed secret's data
+    // (`data/secret/key@INDEX`), but hides the values of secrets and variables.
     let records = sh("db inspect --limit 0 removed/backup-*
         for name in $(db ls removed/backup-* history | awk 'NR > 1 {print $1}'); do
             db get removed/backup-* history $name
@@ -120,7 +127,7 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     }
 
     // A purge deletes the secret's data, which has an ID under `history/d/`. The history can then
-    // no longer restore the stack.
+    // no longer restore the stack, because `web` needs that secret.
     sh("ctl history purge key; ctl backup create --dir $PWD/purged");
     assert!(!sh("db ls purged/backup-* resource").contains("history/d/"));
     let purged = sh("db diff removed/backup-* purged/backup-* | tr -s ' '");
@@ -133,7 +140,8 @@ fn stack_is_restored_from_a_time_and_from_a_backup_without_showing_its_secret() 
     let refusal = try_sh(&format!("ctl history restore --stack shop {unencrypted}")).unwrap_err();
     assert_contains(&refusal, "is not an encrypted backup");
 
-    // The encrypted backup still restores the stack, so the secret's name is taken again.
+    // The encrypted backup predates the removal and the purge, so it still restores the stack.
+    // Creating another secret `key` fails, which shows that the secret is back.
     sh("ctl history restore --stack shop --from sealed/backup-* --passphrase-file passphrase");
     assert_contains(&sh("ctl service inspect web"), "A=first");
     assert!(try_sh("printf x | ctl secret create key -").is_err());

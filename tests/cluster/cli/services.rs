@@ -219,6 +219,7 @@ fn forced_removal_demotes_a_dead_manager() {
 
 /// `secret rotate` and `config rotate` create a new version, and update the services that use an
 /// older one in order of name. If one of them does not converge, the later ones stay as they are.
+/// The rotation can then be resumed or rolled back. Versions that nothing refers to are deleted.
 #[test]
 fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
     for (kind, capitalized_kind) in [("secret", "Secret"), ("config", "Config")] {
@@ -234,7 +235,9 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         };
         let current = || run_ok(&node, &format!("{kind} inspect -f {{{{.ID}}}} pw"));
 
-        // Three services and a job use the first version.
+        // Three services and a job use the first version. Its label serves to list all versions at
+        // the end. A short monitor period keeps the updates quick, and b covers a service without
+        // tasks.
         run_ok(
             &node,
             &format!("{kind} create -l team=db pw {}", data.display()),
@@ -251,8 +254,8 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             );
         }
 
-        // Print the ID, name and target file of each service's reference. `X` stands for `Secret`
-        // or `Config`.
+        // `inspect` prints the ID, name and target file of each service's reference. `X` stands for
+        // `Secret` or `Config`.
         let template = "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}\
                         {{.XID}}:{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
@@ -271,29 +274,32 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         let rollback = format!("{kind} rotate --rollback pw");
         assert_stderr(&node, &rollback, 1, "no previous version");
 
-        // A rotation switches every service, but not the job.
+        // A rotation switches every service. It skips the job named `job`, which an update would
+        // run again.
         let v1 = &current();
         assert_stderr(&node, &rotate("2"), 0, "skipping job job");
         let v2 = &current();
         assert_ne!(v1, v2);
         assert_in_use([v2, v2, v2, v1]);
 
-        // With the only node paused, service a cannot converge, so b and c are not updated.
+        // With the only node paused, service a gets the new spec but cannot converge. The command
+        // gives up waiting at once, so b and c are not updated.
         run_ok(&node, "node pause self");
         let hasty = format!("{} --wait-timeout 0s", rotate("3"));
         assert_stderr(&node, &hasty, 1, "stopped at service a");
         let v3 = &current();
         assert_in_use([v3, v2, v2, v1]);
 
-        // The interrupted rotation can be resumed, and then rolled back.
+        // The interrupted rotation can be resumed, and then rolled back. The rollback prints the ID
+        // of the version that it returns to.
         run_ok(&node, "node activate self");
         run_ok(&node, &format!("{kind} rotate --resume pw"));
         assert_in_use([v3, v3, v3, v1]);
         assert_eq!(run_ok(&node, &rollback), *v2);
         assert_in_use([v2, v2, v2, v1]);
 
-        // After a fourth rotation, only the third version is unused, and is deleted. The services
-        // still have the second in their previous specs, and the job has the first.
+        // After a rotation to a fourth version, only the third is unused, and is deleted. The
+        // services still have the second in their previous specs, and the job has the first.
         let v4 = &run_ok(&node, &rotate("4"));
         let mut expected = [v1, v2, v4];
         expected.sort();

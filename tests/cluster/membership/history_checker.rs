@@ -102,10 +102,13 @@ fn unknown_outcomes_do_not_slow_the_check() {
     assert_within(started.elapsed(), Duration::from_secs(5));
 }
 
-/// Each history shows one kind of anomaly in the calls on a single object. An incarnation is one
-/// lifetime of that object, from its creation to its removal.
+/// The checker must reject each of these histories, which show one kind of anomaly each in the
+/// calls on a single object. An incarnation is one lifetime of that object, from its creation to
+/// its removal.
 #[test]
 fn rejects_non_linearizable_histories() {
+    // `CREATE` begins incarnation 1 in the state `CREATED`. `UPDATE` is a compare-and-swap from
+    // `CREATED` to `UPDATED`. `rival_update` expects the same state, but writes another value.
     let absent = OpResult::Found(None);
     let rival_update = Op::Update {
         expected: CREATED,

@@ -112,10 +112,12 @@ fn a_worker_outlives_the_manager_it_joined_through() {
 }
 
 /// A down node's tasks are replaced, shown as stale and not counted as running. `node ls` warns
-/// that a new node has the same hostname. The down node can be found by ID prefix, and pruned.
+/// that a new node has the same hostname. That hostname is then ambiguous, but an ID prefix, a name
+/// or a label still selects one node. Finally, `node prune` removes the down node.
 #[test]
 fn down_node_is_flagged_and_pruned() {
-    // A worker runs three tasks. A short heartbeat makes its loss show quickly.
+    // A worker runs the three tasks of the service `web`; the manager has no executor, and runs
+    // none. A short heartbeat makes the worker's loss show quickly.
     let manager = Swarmd::start(&[]);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let flags = ["--hostname=duplicate", "--executor=process"];
@@ -123,7 +125,8 @@ fn down_node_is_flagged_and_pruned() {
     let dead_id = id_of(&dead_worker);
     create_sleep_service(&manager, "3");
 
-    // Kill the worker with the tasks. Another one with the same hostname takes them over.
+    // Kill the worker with the tasks. Another one with the same hostname takes them over. A task's
+    // `stale_since` is empty unless its node is down.
     dead_worker.kill();
     let live_worker = join_worker(&manager, &flags);
     let live_id = id_of(&live_worker);
@@ -158,9 +161,11 @@ fn down_node_is_flagged_and_pruned() {
     assert_eq!(service[0]["desired"], 3);
 
     // `service scale` waits for the service to converge, but not for the tasks on the down node.
+    // The check is that it returns with success: `ctl` panics otherwise.
     manager.ctl(&["service", "scale", "web=4"]);
 
-    // The list points out the shared hostname, and an ID prefix still finds the down node.
+    // `node ls` warns that "1 down nodes share a hostname with another node". An ID prefix still
+    // finds the down node.
     let listing = manager.ctl_output(&["node", "ls"]);
     let hint = String::from_utf8_lossy(&listing.stderr).into_owned();
     assert!(hint.contains("1 down nodes share"), "{hint}");
@@ -186,7 +191,8 @@ fn down_node_is_flagged_and_pruned() {
     );
     assert!(manager.ctl(&["node", "ls"]).contains("alpha"));
 
-    // This command returns only once the task runs on the node with that label.
+    // `service create` returns only once the task runs, here on the node with that label. The image
+    // `host` runs its command as a plain process.
     let create = "service create --name there --update-monitor=1ms \
                   --constraint node.labels.alias==alpha host sleep 100000";
     manager.ctl(&Vec::from_iter(create.split(' ')));
@@ -205,7 +211,7 @@ fn down_node_is_flagged_and_pruned() {
         assert_eq!(pruned.as_array().map(Vec::len), Some(1), "{pruned}");
     }
 
-    // Only the manager and the live worker are left.
+    // Only the manager and the live worker are left. `state_of` fails for an unknown node.
     assert!(state_of(&manager, &dead_id).is_err());
     assert_eq!(state_of(&manager, &live_id).as_deref(), Ok("READY"));
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
@@ -281,11 +287,12 @@ mod slow {
         }
 
         /// A leader is frozen past the heartbeat timeout and later re-elected. It must not act on
-        /// the heartbeats it missed, so no task is replaced.
+        /// the heartbeats it missed, so no worker is marked down and no task is replaced.
         #[test]
         #[ignore = "slow: make soak"]
         fn frozen_leader_marks_no_node_down() {
-            // Three managers and two workers run a service, with a heartbeat every second.
+            // Start three managers and two workers, with a heartbeat every second. Only the first
+            // worker has an executor, so it runs all five tasks of the service `web`.
             let mut managers = start_managers(3);
             let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
             managers[0].ctl(&set_heartbeat);
@@ -308,7 +315,7 @@ mod slow {
             };
 
             for _ in 0..scaled(10) {
-                // Freeze the leader. The workers stay up under its successor.
+                // Suspend the leader's process. The workers stay up under its successor.
                 let old_leader = leader_of(&managers);
                 managers[old_leader].freeze();
                 let frozen_at = Instant::now();
@@ -321,13 +328,17 @@ mod slow {
                 managers[old_leader].thaw();
                 wait_converged(&managers);
 
-                // Restart the other managers until the old leader is re-elected.
+                // Give the leadership back to the old leader. An attempt can fail, because the old
+                // leader steps down if it lacks a quorum for too long, and any manager may win the
+                // next election. So retry, up to a generous limit.
                 for _ in 0..50 {
                     let leader = leader_of(&managers);
                     if leader == old_leader {
                         break;
                     }
-                    // With the third manager down, only the old leader can take over.
+                    // `stop` is a graceful shutdown, in which a leader hands over to a reachable
+                    // voter. Stopping the third manager first leaves only the old leader to take
+                    // over. Then start both again, to restore the quorum.
                     let third = 3 - old_leader - leader; // The three indexes add up to 3.
                     managers[third].stop();
                     managers[leader].stop();

@@ -234,7 +234,8 @@ mod slow {
     #[test]
     #[ignore = "slow: make test-slow"]
     fn rollouts_pass_between_leaders_of_two_releases() {
-        // Start a manager of each version, and a worker for the tasks.
+        // Start a manager of each release, and a worker for the tasks. `make_leader` restarts
+        // managers, and `new` must then rely on its stored state instead of joining again.
         let mut old = Swarmd::prepare(&[]);
         if let Some(program) = std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
             old.program = program.into();
@@ -246,13 +247,15 @@ mod slow {
         let mut nodes = [old, new];
         wait_converged(&nodes);
 
-        // Each version takes a turn at beginning the updates. `first` and `second` index `nodes`.
+        // Each release takes a turn at beginning the updates. `first` and `second` index `nodes`.
+        // `make_leader` restarts the current leader until the given manager leads.
         for first in [0, 1] {
             let second = 1 - first;
             make_leader(&mut nodes, first);
 
             // Begin two updates, each with its service, flags and expected state. The first stays
-            // in its monitor period. The second fails, because "never" is not a time for `sleep`.
+            // in its monitor period of an hour. The second fails and is paused, because "never" is
+            // not a time for `sleep`.
             let updates = [
                 (format!("slow{first}"), "--env-add RELEASE=2", "UPDATING"),
                 (
@@ -262,6 +265,8 @@ mod slow {
                 ),
             ];
             for (name, flags, _) in &updates {
+                // The tasks are never restarted, so that they can be counted below. `wait_ctl`
+                // repeats a command until it succeeds and its output contains the last argument.
                 let create = format!(
                     "service create --name {name} --constraint node.role==worker -e RELEASE=1 \
                      --restart-condition none --update-monitor 1ms host sleep 100000"
@@ -280,8 +285,8 @@ mod slow {
                 }
             }
 
-            // The other version takes over. It trusts the state of a task only once the worker has
-            // reconnected, which a new service proves.
+            // The other release takes over. It trusts the state of a task only once the worker has
+            // reconnected. `service create` proves that, since it waits for its task to run there.
             make_leader(&mut nodes, second);
             let probe = format!(
                 "service create --name probe{first} --constraint node.role==worker \
@@ -301,8 +306,8 @@ mod slow {
                 // The service still has just its old and its new task.
                 assert_eq!(ctl("ps -q", "").lines().count(), 2, "{name}");
 
-                // Roll back a third revision. That returns to the second revision if its task has
-                // run, and skips it if its task has failed.
+                // Deploy a third revision, and roll it back. That returns to the second revision if
+                // its task has run (`slow`), and skips to the first if its task has failed (`bad`).
                 ctl("update -d --env-add RELEASE=3", "");
                 ctl("rollback -d", "");
                 let is_skipped = name.starts_with("bad");

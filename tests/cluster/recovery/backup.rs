@@ -141,7 +141,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&[]);
     let backups = node.dir.path().join("backups");
 
-    // Take a backup while clients keep writing.
+    // Take a backup while clients keep creating configs. `load` records the names of the configs
+    // that were attempted, and of those that were acknowledged.
     let load = Load::start(&node).await;
     load.wait_for_writes(200).await;
     let acknowledged_before_backup = load.acknowledged();
@@ -160,7 +161,9 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let backup = info["path"].as_str().expect("path is a string").to_owned();
     let status_before = node.ctl_json(&["cluster", "status"]);
 
-    // Restore while the original cluster is still running. A plain start is refused.
+    // Restore into a new node while the original cluster is still running. Restored data cannot
+    // resume as a member of the old raft group, so a start without `--force-new-cluster` is
+    // refused.
     let mut restored = Swarmd::prepare(&[]);
     restore(&backup, &restored, &[]);
     let output = restored.command().output().expect("swarmd runs");
@@ -171,7 +174,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
         "{error}"
     );
 
-    // A forced start has every write from before the backup, and nothing that was never sent.
+    // A forced start has every write from before the backup, and nothing that was never sent. The
+    // backup's own count of configs agrees.
     let unforced_flags = restored.flags.clone();
     restored.flags.push("--force-new-cluster".into());
     restored.start_and_wait_ready();
@@ -183,7 +187,8 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert!(restored_names.is_subset(&attempted));
     assert_eq!(info["objectCounts"]["config"], restored_names.len());
 
-    // It is the same node of the same cluster, but the only member of a new raft group.
+    // The restored manager keeps the node ID and the cluster ID. But it is the only member of a new
+    // raft group, with its own address and a new raft ID.
     let restored_status = restored.ctl_json(&["cluster", "status"]);
     let members = restored_status["members"].as_array().expect("members");
     assert_eq!(members.len(), 1);
@@ -192,13 +197,14 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert_eq!(restored_status["clusterId"], status_before["clusterId"]);
     assert_ne!(members[0]["raftId"], status_before["members"][0]["raftId"]);
 
-    // It accepts writes.
+    // The restored cluster accepts writes.
     let mut client = restored.control().await;
     try_create_config(&mut client, "afterwards")
         .await
         .expect("create a config");
 
-    // A restart, with or without the flag, keeps the raft ID: the recovery is not repeated.
+    // A restart, with or without `--force-new-cluster`, keeps that write and the raft ID: the
+    // recovery is not repeated.
     for flags in [restored.flags.clone(), unforced_flags] {
         restored.kill();
         restored.flags = flags;
@@ -302,7 +308,8 @@ async fn full_backup_disk_is_reported_and_harmless() {
 }
 
 /// With `--backup-dir`, a manager makes backups on a schedule that continues across restarts. It
-/// deletes only its own old backups, and reports a backup that fails.
+/// deletes only its own old backups, and reports a backup that fails. Its passphrase also encrypts
+/// manual backups, and is needed to restore them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     // Back up every second into a directory that also has a file of the operator's.
@@ -332,7 +339,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             .collect()
     };
 
-    // Of the four or more backups that are made, only two are kept. The operator's file stays.
+    // Wait until four different backups have been seen, of which only two are kept
+    // (`--backup-keep`). The operator's file stays.
     let mut all_backups = BTreeSet::new();
     wait_for("four backups", 3 * TIMEOUT, || {
         let current = complete_backups(&node);
@@ -344,7 +352,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     });
     assert!(backups.join("notes.txt").exists());
 
-    // Restart with an interval of an hour.
+    // Restart with `--backup-interval 1h` in place of `1s`. Count the directory's entries while the
+    // manager is stopped.
     node.flags.retain(|flag| flag != "1s");
     let interval = node
         .flags
@@ -379,7 +388,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     assert_eq!(info["sealed"], true, "{info}");
     let backup = info["path"].as_str().expect("path is a string");
 
-    // It can be restored only with that passphrase.
+    // Without the passphrase, a restore fails and creates no state directory. With it, the restored
+    // manager starts.
     let mut restored = Swarmd::prepare(&["--force-new-cluster"]);
     let no_passphrase = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
     assert_contains(&output_text(&no_passphrase), "passphrase");
@@ -392,8 +402,8 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     restored.start_and_wait_ready();
     restored.stop();
 
-    // Make backups fail by replacing their directory with a file. Both `cluster status` and the log
-    // report the failure.
+    // Make backups fail by replacing their directory with a file, and request one: without `--dir`,
+    // it goes to `--backup-dir`. Both `cluster status` and the log report the failure.
     std::fs::remove_dir_all(&backups).expect("remove the backups");
     std::fs::write(&backups, "a file in its place").expect("write the file");
     let output = node.ctl_output(&["backup", "create"]);
@@ -860,7 +870,7 @@ fn invalid_backup_directory_is_rejected() {
 async fn managers_join_cluster_restored_from_follower_backup() {
     const LATER_CONFIGS: usize = 40;
 
-    // Start a leader and a follower.
+    // Start a leader, `first`, and wait until its follower, `second`, has caught up.
     let first = Swarmd::start(&[]);
     let (address, token) = (first.remote(), first.token("manager"));
     let join = ["--join-addr", &address, "--join-token", &token];
@@ -915,7 +925,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
             .expect("create a config");
     }
 
-    // A new manager joins, and keeps all configs across restarts.
+    // A new manager joins the restored cluster, and receives the config from the backup.
     let (address, token) = (restored.remote(), restored.token("manager"));
     let mut third = Swarmd::start(&["--join-addr", &address, "--join-token", &token]);
     wait_for("two managers again", TIMEOUT, || {
@@ -926,6 +936,8 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         }
     });
     assert!(config_names(&third).await.contains("before"));
+
+    // The new manager keeps all configs across repeated crashes.
     for _ in 0..2 {
         third.kill();
         third.start_and_wait_ready();
@@ -933,8 +945,9 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         assert_eq!(config_names(&third).await.len(), 1 + LATER_CONFIGS);
     }
 
-    // Both managers have the same objects. Stop the follower first, so that nothing commits before
-    // the leader stops. `swarm-db diff` exits with 0 if it finds no difference.
+    // Both managers have the same objects. Stop the follower, `third`, first: without a quorum, the
+    // leader can commit nothing more before it is killed. `swarm-db diff` exits with 0 if it finds
+    // no difference.
     third.stop();
     restored.kill();
     let (one, other) = (restored.state_dir(), third.state_dir());

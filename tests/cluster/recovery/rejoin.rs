@@ -158,6 +158,10 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
 
 /// A follower that starts from an older copy of its disk has lost entries that it acknowledged.
 /// Once that is detected, it refuses requests, and `swarm-db rejoin` repairs it.
+///
+/// An election or a write by the leader can refill the follower's log first, and leave nothing to
+/// report. The waits for the report therefore also end in those cases. The repair is always
+/// checked.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolled_back_disk_is_reported() {
     // `nodes[0]` leads, and `nodes[2]` is the follower whose disk is rolled back.
@@ -170,6 +174,9 @@ async fn rolled_back_disk_is_reported() {
     wait_converged(&nodes);
     create_config(&nodes[0], "later").await;
     wait_acknowledged(&nodes);
+
+    // Note the leader's term and the follower's last index. A higher term later means an election,
+    // and a higher index means a new write.
     let term = status(&nodes[0])["term"].as_u64();
     let acknowledged = status(&nodes[2])["lastIndex"].as_u64();
 
@@ -223,7 +230,8 @@ async fn rolled_back_disk_is_reported() {
         wait_output(node, &["cluster", "status"], &remedy);
     }
 
-    // The follower has stayed up. The remedy brings back the config that it had lost.
+    // The follower has stayed up. Apply the remedy: `rejoin` runs `swarm-db rejoin`, and `None`
+    // omits its `--join-addr`. That brings back `later`, the only config.
     assert!(nodes[2].is_running());
     nodes[2].kill();
     rejoin(&nodes[2], None);

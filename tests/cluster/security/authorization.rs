@@ -148,16 +148,20 @@ const NOT_A_MANAGER: &str =
     "Permission denied: remote certificate not part of OUs: [swarm-manager]";
 
 /// Calls every protected gRPC method on the remote port without the role that it needs. Each call
-/// must be denied with SwarmKit's error text, and must write nothing.
+/// must be denied with SwarmKit's error text, and must write nothing. Denials are logged. The test
+/// also covers a certificate of another cluster, a method that the remote port does not serve, and
+/// a public method.
 #[tokio::test]
 async fn every_method_rejects_unauthorized_callers() {
-    // Connect once without a certificate, and once with that of a worker.
+    // Connect once without a certificate, and once with that of a worker. `authority` is the
+    // cluster's root CA, with which the test can issue any certificate.
     let mut manager = Manager::start().await;
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
     let worker = manager.dial(Some(&worker)).await;
 
     // An anonymous caller is denied every protected method, and a worker those for managers.
+    // `roles::all` lists the gRPC methods, of which the `insecure` ones need no certificate.
     let protected_methods: Vec<_> = roles::all()
         .iter()
         .filter(|method| !method.insecure)
@@ -179,13 +183,15 @@ async fn every_method_rejects_unauthorized_callers() {
     );
 
     // The manager logs the method, the caller's address and the reason of the first denial.
+    // `wait_line` reads the log only up to the first match, so that is the last line read.
     manager.node.wait_line("RPC denied");
     let line = manager.node.log_lines.last().expect("non-empty log");
     for part in [protected_methods[0].path, "127.0.0.1", NO_CERTIFICATE] {
         assert!(line.contains(part), "{part}: {line}");
     }
 
-    // A certificate for another cluster is denied, although our own root has signed it.
+    // A certificate for another cluster, with the ID "elsewhere", is denied, although our own root
+    // has signed it. A worker of this cluster may call `heartbeat`.
     let now = SystemTime::now();
     let foreign = manager
         .authority

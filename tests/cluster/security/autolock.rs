@@ -128,9 +128,12 @@ impl SecretPatterns {
     }
 }
 
-/// Takes a manager through locking, unlocking and a change of the CA passphrase, with logging at
-/// trace level. No key or passphrase may appear in the log. The unlock key encrypts the node's key
-/// file, which holds the data key (DEK) that encrypts the raft log and the store.
+/// Takes a manager through locking, refused and successful unlocking, a change of the CA passphrase
+/// and the end of autolock, with logging at trace level. No key or passphrase may appear in the
+/// log.
+///
+/// The unlock key encrypts the node's key file, which holds the data key (DEK) that encrypts the
+/// raft log and the store. The passphrase encrypts the root CA's key.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_manager_lifecycle_logs_no_secrets() {
     // Start a manager whose CA key has a passphrase.
@@ -141,7 +144,9 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     node.spawn();
     node.wait_ready();
 
-    // `secrets` collects every key that the manager has had, and `log` its output across restarts.
+    // `secrets` collects every key that the manager has had. `log` collects its output, because
+    // `read_log` covers only the current run. `data_keys` reads the key file, with the unlock key
+    // if one is given.
     let mut secrets = SecretPatterns(Vec::new());
     secrets.add("the passphrase", passphrase.as_bytes());
     let mut log = Vec::new();
@@ -150,6 +155,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let id = id_of(&node);
 
     // Locking encrypts the key file and rotates the data key, which was stored in plaintext.
+    // `rotation_due` is true until that rotation has finished.
     node.ctl(&["cluster", "update", "--autolock"]);
     let key = fetch_unlock_key(&node, &[]);
     secrets.add("the unlock key", key.as_bytes());
@@ -194,14 +200,15 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         ServingStatus::NotServing
     );
 
-    // It leaves the swarm only by force.
+    // It refuses to leave the swarm without `--force`.
     let error = failure_stderr(&leave(&node, &[]));
     assert!(
         error.contains("locked") && error.contains("--force"),
         "{error}"
     );
 
-    // A malformed key and a wrong key are refused. The correct key unlocks the same node.
+    // A malformed key is refused. So is a wrong key, with an error that says when the right one was
+    // valid. The correct key unlocks the same node, which then serves requests again.
     assert!(failure_stderr(&unlock(&node, "SWMKEY")).contains("invalid key string"));
     let wrong_key = UnlockKey::generate().expect("generate a key");
     let error = failure_stderr(&unlock(&node, &wrong_key.text()));
@@ -212,7 +219,8 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert_eq!(id_of(&node), id);
     node.ctl(&["service", "ls"]);
 
-    // A start with a wrong key fails.
+    // A start with a wrong key fails. `write_unlock_key` writes the key to a file, and returns
+    // `--unlock-key-file` and that file's path.
     log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
     let output = node
@@ -228,7 +236,9 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
     node.flags.extend(flags);
 
-    // Also supply a new CA passphrase, which the next leader applies.
+    // Also supply a new CA passphrase, with the old one as `_PREV`. The manager applies it on
+    // becoming leader, and `rotate-kek` makes sure of that. The protection "current" means that the
+    // CA key is now under the new passphrase.
     let new_passphrase = "needle-of-another-root";
     secrets.add("the next passphrase", new_passphrase.as_bytes());
     node.env = vec![
@@ -248,7 +258,8 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     });
     secrets.add("the third data key", third_dek.as_bytes());
 
-    // The CA still issues certificates. Autolock does not apply to a worker's key file.
+    // A worker can join, so the CA still issues certificates. Autolock does not apply to a worker's
+    // key file.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
     let worker = Swarmd::start(&join);

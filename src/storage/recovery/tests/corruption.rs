@@ -252,28 +252,31 @@ mod counted {
         );
     }
 
-    /// Damages each file of the raft directory in turn. The member must either start with all its
-    /// data, or refuse to start with an error that names a path in that directory.
+    /// Damages each file of the raft directory in turn. The member must either start without
+    /// silently losing data, or refuse to start with an error that names a path in that directory.
     #[test]
     fn missing_truncated_or_foreign_file_never_loses_data_silently() {
-        // Prepare the directory of a crashed member.
+        // Prepare the directory of a crashed member, whose log has 310 entries.
         let template = TempDir::new().unwrap();
         let last_index = create_crash_image(template.path());
 
-        // A second member, with a shorter log of 140 entries, supplies the foreign files.
+        // A second member, with a shorter log of 140 entries, supplies the foreign files. It has
+        // the same identity. Write out its rows and its watermark, which records the log's durable
+        // end.
         let foreign = TempDir::new().unwrap();
         let mut stores = create_member(foreign.path(), 140);
         stores.db.flush().unwrap();
         stores.log.update_watermark().unwrap();
         drop(stores);
 
-        // Corrupts a copy. Returns true if it opens with all its data, and false if it is refused.
+        // Corrupts a copy. Returns true if the copy opens, and false if it is refused.
         let opens_after = |case: &str, corruption: &dyn Fn(&Path)| {
             let copy = TempDir::new().unwrap();
             copy_dir(template.path(), copy.path());
             corruption(copy.path());
 
-            // Opening never panics. If it succeeds, the identity and every entry are intact.
+            // Opening never panics. If it succeeds, the identity and the unapplied log entries are
+            // intact. A damaged row may fail to read, but is never missing or wrong.
             let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
                 .unwrap_or_else(|_| panic!("opening panicked: {case}"));
             match outcome {
@@ -285,7 +288,8 @@ mod counted {
                     true
                 }
                 Err(error) => {
-                    // A refusal reports corruption or an unknown format, and names a raft path.
+                    // A refusal reports corruption or an unknown format, whose error advises
+                    // running "the version that wrote it". Either names a raft path.
                     let text = error.to_string();
                     let is_other_version = text.contains("the version that wrote it");
                     assert!(

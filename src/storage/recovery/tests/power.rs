@@ -133,6 +133,8 @@ mod counted {
             match random.random_range(0..4) {
                 0 => stores.db.flush().unwrap(),
                 1 => {
+                    // Compacted entries cannot be replayed, so their rows must be durable first.
+                    // `assert_syncs` checks that the WAL file really is synced.
                     assert_syncs(&[WAL], || stores.db.sync_wal()).unwrap();
                     synced_wal = newest_wal(temp.path());
                     stores.log.compact(last - RETAINED_ENTRIES).unwrap();
@@ -155,7 +157,8 @@ mod counted {
             let written = random.random_range(0..200);
             set_len(&copy.path().join(file), location.offset + written);
 
-            // Also drop a random amount of the unsynced tail of RocksDB's WAL.
+            // Also drop a random amount of the unsynced tail of RocksDB's WAL. A file that is newer
+            // than the last sync may lose everything.
             let (wal, wal_bytes) = newest_wal(copy.path());
             let synced_bytes = match &synced_wal {
                 (name, bytes) if *name == wal => *bytes,
@@ -182,6 +185,8 @@ mod counted {
                 apply(&recovered, index);
             }
             append(&mut recovered, recovered_last + 1);
+
+            // The original member has kept the entry during which the copy lost power.
             last += 1;
         }
 
