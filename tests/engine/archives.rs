@@ -81,14 +81,17 @@ fn faulty_copy_in_dockers_directory_fails_alone() {
 
 /// Docker's manual restores a swarm from an archive of its swarm directory. That also works for a
 /// pair (`swarmd` in front of an Engine), which mirrors its newest backup into that directory.
+///
+/// The test also checks that doctor reports a failed mirror, that an unsafe restore is refused, and
+/// that a service waits for its volume, which the archive lacks.
 #[test]
 fn archive_restores_on_a_new_host() {
     if !engine_available() {
         return;
     }
 
-    // The old host runs two services: `web` has a secret and is pinned to the node, and `db` writes
-    // "42" to a volume.
+    // The old host takes scheduled backups; wait until the first is mirrored. It then runs two
+    // services: `web` has a secret and is pinned to the node, and `db` has "42" in a volume.
     let lan = Lan::new();
     let mut old = start_pair(&lan);
     old.sh("docker swarm init; echo hunter2 | docker secret create password -");
@@ -115,7 +118,8 @@ fn archive_restores_on_a_new_host() {
     old.wait_output("swarmctl doctor | grep backup_failed | wc -l", "0");
 
     // Archive Docker's swarm directory, as an operator's job would. A scheduled backup may replace
-    // the mirror meanwhile, so repeat until the archive has exactly one backup.
+    // the mirror meanwhile, so repeat until the archive has exactly one backup. Each backup has one
+    // file named BACKUP.
     let archive = old.sh("echo $STATE.tar");
     let save = format!(
         "tar -cf {archive} -C {} .; tar -tf {archive} | grep -c BACKUP",
@@ -123,13 +127,16 @@ fn archive_restores_on_a_new_host() {
     );
     old.wait_output(&save, "1");
 
-    // The new host refuses the archive while the old host runs.
+    // The new host refuses the archive while the old host runs. `FORCE` is `docker swarm init
+    // --force-new-cluster`. `assert_refused` also checks that the failed command has written no
+    // state and has kept the unpacked backup.
     let mut new = start_pair(&lan);
     let unpack = format!("tar -xf {archive} -C {}", swarm_dir(&new));
     new.sh(&unpack);
     assert_refused(&new, FORCE, "still has the cluster's state");
 
-    // With the old host off, it still refuses a backup with a truncated or missing file.
+    // Turn the old host off, and restart Docker on the unpacked directory. The new host still
+    // refuses a backup with a truncated or missing file.
     old.power_off();
     new.engine.restart();
     for damage in ["truncate -s 9 raft/db/1/*.sst", "rm BACKUP"] {
@@ -140,7 +147,8 @@ fn archive_restores_on_a_new_host() {
         assert_refused(&new, FORCE, "damaged or incomplete");
     }
 
-    // An intact archive still needs a forced start with a valid address.
+    // Unpack the intact backup again. A plain `init` is refused with a pointer to the recovery
+    // command, and so is a forced one with an invalid address.
     new.sh(&format!("{unpack} ./swarmd-backup"));
     assert_refused(&new, "docker swarm init", "swarmctl cluster recover");
     assert_refused(
@@ -156,7 +164,9 @@ fn archive_restores_on_a_new_host() {
         "{preview}"
     );
 
-    // The new host becomes the same node, and runs the pinned service with its secret.
+    // The new host becomes the same node. A restored cluster is paused, and `resume` says that the
+    // state comes from the backup in the swarm directory. Then the pinned service runs with its
+    // secret.
     assert_contains(&new.sh(FORCE), &id);
     assert_contains(
         &new.sh("swarmctl cluster resume --yes"),

@@ -10,7 +10,8 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// On a Docker Engine that is a worker, a plain container can join a swarm network only if that is
-/// attachable. Services can also use the Engine's predefined networks.
+/// attachable, but then even on a drained node. It holds its address and the network until it is
+/// removed. Services can also use the Engine's predefined networks.
 #[test]
 fn worker_uses_attachable_and_predefined_networks() {
     if !engine_available() {
@@ -53,7 +54,8 @@ fn worker_uses_attachable_and_predefined_networks() {
     let removal = manager.ctl_output(&words("network rm open"));
     assert!(!removal.status.success());
 
-    // Removing the container frees its address, and the network can go.
+    // The manager records each attachment as a task. Removing the container deletes that task and
+    // frees its address, and the network can go.
     docker("rm -f fixed");
     wait_for("the attachments are released", TIMEOUT, || {
         let status = manager.ctl_json(&words("network inspect --raw open"))["status"].take();
@@ -67,7 +69,8 @@ fn worker_uses_attachable_and_predefined_networks() {
     });
     ctl("network rm open");
 
-    // Services can use the Engine's own networks.
+    // Services can use the Engine's own networks. `service create` returns once the task has run
+    // for the monitor period, so the container exists by then.
     for network in ["bridge", "host"] {
         ctl(&format!(
             "service create --name on-{network} --network {network} --update-monitor=1ms \

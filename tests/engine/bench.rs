@@ -96,8 +96,9 @@ fn commands_on_a_large_swarm() {
         return;
     }
 
-    // Fill a pair (`swarmd` in front of an Engine) and a plain Engine with the same services. They
-    // are named s0, s1 and so on, and their stacks g0, g1 and so on.
+    // Fill a pair (`swarmd` in front of an Engine) and a plain Engine with the same services of ten
+    // tasks each. They are named s0, s1 and so on, and form stacks of ten named g0, g1 and so on.
+    // `populate` drains the node, so no container runs and only the manager uses CPU.
     let lan = Lan::new();
     let [mut pair, engine] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
     let swarmd = pair.swarmd().pid();
@@ -105,7 +106,9 @@ fn commands_on_a_large_swarm() {
     let servers = [("swarmd", &pair, swarmd), ("Engine", &engine, dockerd)];
     servers.iter().for_each(|(_, machine, _)| populate(machine));
 
-    // Measure each command on both servers.
+    // Measure each command on both servers, as an average over its number of runs, which `scaled`
+    // reduces in a short test run. `$run` is the shell loop's counter, so each deploy creates a new
+    // stack. `idle_cpu_time` waits until the process is idle, and returns its total CPU time.
     let deploy = "{ printf 'version: \"3.8\"\\nservices:\\n'
                     printf '  app%d: {image: busybox}\\n' $(seq 50)
                   } | docker stack deploy --resolve-image never -c - new$run";
@@ -128,7 +131,8 @@ fn commands_on_a_large_swarm() {
         }
     }
 
-    // Measure the largest list without the time that the CLI takes.
+    // Measure the largest list without the time that the CLI takes: `requests` returns a script
+    // that sends the request 20 times with curl.
     let list = requests("/services?status=true", 20);
     print_latency("service list with task counts", &pair, &list);
 
@@ -142,8 +146,8 @@ fn commands_on_a_large_swarm() {
     drop(clients);
 
     // `docker stack rm --detach=false` repeats this request for the tasks of a stack until they
-    // have stopped. Send it without end, measure how that delays other clients, and check that it
-    // causes no election.
+    // have stopped. Send it until `polling` is dropped (the count is never reached), and measure
+    // how that delays other clients. An election would raise the raft term.
     let tasks = r#"/tasks?filters=%7B"label":%5B"com.docker.stack.namespace=g1"%5D%7D"#;
     let term = |pair: &mut Machine| pair.swarmd().ctl_json(&["cluster", "status"])["term"].clone();
     let term_before = term(&mut pair);

@@ -163,7 +163,8 @@ mod slow {
     use super::*;
 
     /// A Docker Engine that is a worker finds each new leader in time. It is never marked down, and
-    /// its containers keep running.
+    /// its containers keep running. Afterwards it still gets new tasks, and can leave and join
+    /// again through any manager.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn engine_survives_manager_failover() {
@@ -187,7 +188,9 @@ mod slow {
         let before = container_states(&engine);
 
         // Kill the leader, and then stop the next one gracefully. Each time, the Engine registers
-        // again and no container changes. The monitor records the node's states throughout.
+        // again, which shows as a ready node at a version above `version`. No container changes,
+        // either then or when the manager returns. The monitor records the node's states
+        // throughout.
         let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
         let mut recovery_times = Vec::new();
         for (round, is_kill) in [true, false].into_iter().enumerate() {
@@ -217,7 +220,8 @@ mod slow {
             assert_within(*time, READY_AGAIN_WITHIN);
         }
 
-        // The new leader can assign a fourth task to the Engine, which keeps the first three.
+        // Scale `web` to four. The new leader assigns the task to the Engine, which keeps the first
+        // three.
         let old_containers = engine.running_containers();
         scale(&managers[0], 4);
         let current = engine.wait_running(4, TIMEOUT);

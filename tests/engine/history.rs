@@ -31,8 +31,9 @@ const SPECS: &str = "(docker service inspect shop_web -f '{{json .Spec}}'
     ) | sed -E 's/\"[0-9a-z]{25}\"/ID/g'";
 const SECRET: &str = "docker exec $(docker ps -q) cat /run/secrets/key";
 
-/// The history is replicated, so it survives the loss of the leader. It names the user who removed
-/// a stack, and can restore that stack. A later rollback is notified exactly once.
+/// The history of changes is replicated, so it survives the loss of the leader. It names the user
+/// who removed a stack, and can restore that stack. A later rollback is notified exactly once, even
+/// if the quorum is then lost.
 #[test]
 fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     if !engine_available() {
@@ -55,13 +56,17 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     third.join(&leader, "manager");
     leader.wait_output("swarmctl cluster status | grep -c '3 of 3 reachable'", "1");
 
-    // Deploy the stack `shop`, whose one task runs on host2 and has a secret.
+    // Deploy the stack `shop`: the service `web` with one task on host2, the config `conf`, the
+    // secret `key` with the value "needle-value", and a default network. `SECRET` reads the secret
+    // in the container, and `SPECS` prints the specs of all four objects.
     second.sh(DEPLOY);
     second.wait_output(SECRET, "needle-value");
     let specs = second.sh(SPECS);
 
-    // Remove the stack through a follower's Docker socket, as the Unix user `nobody` but with a
-    // header that claims another user. Then lose the leader.
+    // Remove the stack through host3's Docker socket, which the `chmod`s open to the Unix user
+    // `nobody`. The request has a forged `Swarm-User` header, in which the proxy in front of
+    // `swarmd` names the real user. Then lose the leader, and wait until host2 lists the stack's
+    // network as gone.
     let socket = third.socket().display().to_string();
     third.sh(&format!(
         r#"cd "$STATE/.."; chmod 755 .; chmod 666 {socket}
@@ -75,7 +80,7 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     );
 
     // The history names the real user and host for each object. `awk` prints the user, the listener
-    // and the object of each removal.
+    // (`docker` for the Docker socket) and the object of each removal. The stack's container stops.
     let removals =
         "swarmctl history --stack shop | awk '$5 == \"remove\" {print $3, $4, $6}' | sort";
     let objects = [
@@ -101,8 +106,8 @@ fn removed_stack_names_its_user_and_comes_back_after_a_failover() {
     let rollbacks = format!("grep -c 'ROLLBACK: the update of service shop_web' {inbox}");
     second.wait_output(&rollbacks, "1");
 
-    // The last manager sends a notification that it is cut off, and does not repeat the one about
-    // the rollback.
+    // Turn off host3 too. host2 is left without a quorum, and notifies that it is cut off. By then
+    // it has not repeated the notification about the rollback.
     third.power_off();
     let sender = format!("grep 'CRITICAL manager_cut_off' {inbox} | tail -1 | jq -r .manager");
     second.wait_output(&sender, "host2");

@@ -140,7 +140,8 @@ mod slow {
 
     /// `swarm-db import-docker --in-place` turns one Engine manager into a pair (`swarmd` in front
     /// of that Engine). The imported member votes, stores writes and can lead the other two
-    /// Engines.
+    /// Engines. While an Engine leads, tasks must go to the pair's Engine and not to `swarmd`, even
+    /// after that Engine has joined again.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn in_place_import_replaces_one_of_three_managers() {
@@ -148,7 +149,7 @@ mod slow {
             return;
         }
 
-        // Three Engines are the managers.
+        // Three Engines, on host1 to host3, are the managers.
         let lan = Lan::new();
         let mut first = init(&lan);
         let mut second = join(&lan, &first, "manager");
@@ -164,19 +165,22 @@ mod slow {
             .engine
             .docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
 
-        // `swarmd` takes over the third one's membership.
+        // `swarmd` takes over the third one's membership, and that host's Engine becomes its
+        // worker. The group still has three managers.
         let mut pair = import(third, "--in-place", &["--allow-engine-managers"]);
         wait_output(&first, count_reachable, "3");
 
         // An Engine leader sees the pair as two nodes, and must assign the host's tasks to the
-        // Engine's node. The node of `swarmd` is therefore drained unless it leads. The query
-        // counts the two nodes if both are in the expected state.
+        // Engine's node. The query prints 2 if both have the label and are in the expected state:
+        // the Engine's node `host3` is active and has no manager status, and the node of `swarmd`
+        // is drained unless it leads.
         let node_query = "docker node ls -f node.label=disk=ssd \
             --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
             grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
         wait_output(&first, node_query, "2");
 
-        // Remove the Engine's node while `swarmd` is stopped. When that node joins again, it must
+        // Remove the Engine's node while `swarmd` is stopped, retrying until it is no longer
+        // listed. Once started, `swarmd` joins its Engine again. The new node must be active, and
         // not copy the drain from the node of `swarmd`.
         let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
         pair.swarmd().stop();
@@ -187,7 +191,8 @@ mod slow {
         wait_output(&first, node_query, "2");
         wait_output(&first, count_reachable, "3");
 
-        // With `second` down, this write needs the imported member's acknowledgment.
+        // With `second` down, this write needs the imported member's acknowledgment. An attempt may
+        // commit although it reports an error, so only the list decides.
         second.engine.stop();
         let list = "docker config ls --format '{{.Name}}'";
         wait_output(
@@ -207,7 +212,7 @@ mod slow {
                 .ok_or(status.to_string())
         });
 
-        // Under its own leadership, the pair appears as one active manager.
+        // With `swarmd` as the leader, the two nodes of the pair appear as one active manager.
         first.engine.restart();
         wait_output(&first, count_reachable, "3");
         pair.wait_output(

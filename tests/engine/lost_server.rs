@@ -12,7 +12,8 @@ const DATA_ROOT: &str = "docker info -f {{.DockerRootDir}}";
 const CONTAINERS: &str = "docker ps -q | wc -l";
 
 /// A swarm's only server is replaced from a backup and a copy of its volumes. The new server has
-/// another hostname and address but is the same node, so no service needs to be changed.
+/// another hostname and address but is the same node, so no service needs to be changed. It starts
+/// no service until the old server is off, and then admits workers at its own address.
 #[test]
 fn new_server_at_another_address_runs_every_service() {
     if !engine_available() {
@@ -39,13 +40,15 @@ fn new_server_at_another_address_runs_every_service() {
     old.create_service("web", "--network net --endpoint-mode dnsrr");
     old.wait_output("docker service ls | grep -c 1/1", "5");
 
-    // Each database writes a file, and the server is backed up.
+    // Each database writes a file. `BACK_UP` takes a backup and prints its path.
     old.sh(
         "for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) touch /data/$db; done",
     );
     let backup = old.sh(BACK_UP);
 
-    // Copy the volumes to host2 and restore the backup. Nothing starts while the old server runs.
+    // The new server is host2 at 192.0.2.2. Copy the volumes there and restore the backup.
+    // `recover` recovers the manager, but fails to resume the paused cluster while the old server
+    // runs, so no container starts.
     let mut new = Machine::start(&lan, Setup::Pair);
     let old_root = old.sh(DATA_ROOT);
     new.sh(&format!(
@@ -58,7 +61,9 @@ fn new_server_at_another_address_runs_every_service() {
     );
     assert_eq!(new.sh(CONTAINERS), "0");
 
-    // Once the old server is off, the new one resumes, and reports the data of the three databases.
+    // Turn the old server off, and wait until the new one has noticed. It then resumes, with a
+    // reminder that the old host must stay off, and reports that each of the three databases will
+    // start on its data on host2.
     old.power_off();
     let report = "swarmctl cluster resume --dry-run";
     new.wait_output(&format!("{report} | grep 'still runs' | wc -l"), "0");
@@ -66,7 +71,7 @@ fn new_server_at_another_address_runs_every_service() {
     assert_contains(&output, "The old host must be off");
     assert_eq!(output.matches("data on node host2").count(), 3, "{output}");
 
-    // All five services run, and each database has its file.
+    // All five services run, and each database has its file, or else `ls` would fail the script.
     new.wait_output(CONTAINERS, "5");
     new.sh("for db in db1 db2 db3; do docker exec $(docker ps -qf volume=$db) ls /data/$db; done");
 
@@ -77,6 +82,7 @@ fn new_server_at_another_address_runs_every_service() {
     assert_eq!(nodes, format!("{id} host2 Active"));
 
     // A worker joins at the new address, and reaches a restored service through the overlay.
+    // `wait_output` repeats the silenced ping until it succeeds.
     let worker = Machine::start(&lan, Setup::Engine);
     assert_contains(&new.sh("docker swarm join-token worker"), "192.0.2.2:2377");
     worker.join(&new, "worker");

@@ -269,21 +269,25 @@ mod slow {
         }
         wait_converged(&managers);
 
-        // A client on one Engine reaches a server on another.
+        // A client container on one Engine reaches the service `web` on another. Each such service
+        // responds with its own name, and `assert_serves` takes the DNS name and the expected
+        // response.
         let hosts = [lan.add_host(), lan.add_host()];
         let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
         start_client(&client_engine);
         create_web_service(&managers[0], "web", &hosts[1], "vip");
         assert_serves(&client_engine, "tasks.web", "web");
 
-        // Note the task's address, the service's VIP and the server's container.
+        // Note the task's address (`tasks.web`), the service's virtual IP (`web`) and its
+        // container.
         let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
         let addresses_before = addresses();
         let [task_address, _] = &addresses_before;
         let containers = server_engine.running_containers();
 
-        // Sets the managers' clocks `hours` ahead and sends HTTP requests until the network keys
-        // rotate. Returns the leader's index in `managers`.
+        // Sets the managers' clocks `hours` ahead of the real time, and sends HTTP requests, all of
+        // which must succeed, until the network keys rotate. Returns the index in `managers` of the
+        // leader, which alone logs the rotation.
         let rotate = |managers: &mut [Swarmd], hours: i64| {
             managers
                 .iter()
@@ -302,20 +306,21 @@ mod slow {
             })
         };
 
-        // The keys rotate every 12 hours. Only gossip tells the client of a new service, so
-        // reaching one shows that gossip still works.
+        // The keys rotate every 12 hours, so 13 and 26 hours each pass one rotation. Only gossip
+        // tells the client of a new service, so reaching one shows that gossip still works.
         let leader = rotate(&mut managers, 13);
         create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "first", "first");
 
-        // Kill the leader. After a second rotation, gossip is encrypted with a key that did not
-        // exist at the start.
+        // Kill the leader, and remove it from `managers` so that `rotate` does not find its old log
+        // line. After a second rotation, gossip is encrypted with a key that did not exist at the
+        // start.
         managers.remove(leader).kill();
         rotate(&mut managers, 26);
         create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
         assert_serves(&client_engine, "second", "second");
 
-        // The first service has kept its addresses and its container throughout.
+        // The service `web` has kept its addresses and its container throughout.
         assert_eq!(addresses(), addresses_before);
         assert!(server_engine.running_containers().contains(&containers[0]));
     }

@@ -224,23 +224,29 @@ fn pairing_completes_after_a_crash() {
 }
 
 /// A container that bind-mounts the Docker socket, as Traefik does, keeps the old inode if swarmd
-/// binds a new socket. Its task must then be replaced, but not if the socket has survived.
+/// binds a new socket. Its task must then be replaced, but not if the socket has survived. A
+/// container outside any service cannot be replaced, and gets a warning instead.
 #[test]
 fn mounted_socket_works_after_a_restart() {
     if !engine_available() {
         return;
     }
 
-    // The proxy starts first, so that it does not inherit the listener and keep it open.
+    // `Machine::start` runs an Engine, swarmd, and a proxy through which the `docker` commands
+    // below reach both. Kill swarmd, to start it again with a listener from this test. That
+    // listener is created only now, because the proxy would otherwise inherit it too and keep it
+    // open.
     let mut pair = Machine::start(&Lan::new(), Setup::Pair);
     pair.swarmd().kill();
 
-    // The containers mount the manager's own socket, as on a host without the proxy.
+    // Bind that listener at the path of swarmd's own Docker API socket. The containers will mount
+    // this socket and not the proxy's, which a restart of swarmd does not affect.
     let socket = api_socket(pair.swarmd());
     std::fs::remove_file(&socket).unwrap();
     let listener = UnixListener::bind(&socket).unwrap();
 
-    // Let swarmd inherit the socket, as with systemd's socket activation.
+    // Clear close-on-exec and start swarmd, which inherits the listener as with systemd's socket
+    // activation.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
     pair.swarmd().env = vec![
         ("LISTEN_FDS".into(), "1".into()),
@@ -264,8 +270,9 @@ fn mounted_socket_works_after_a_restart() {
     };
     let before = containers(&pair);
 
-    // Restarts swarmd, waits until the socket in the client's container lists both services, and
-    // returns the containers of `client` and `other`.
+    // Restarts swarmd, and waits until the socket that `client` has mounted works, that is, lists
+    // both services. The host's CLI reaches that mount through /proc. Returns the container IDs of
+    // `client` and `other`.
     let restart = |pair: &mut Machine| {
         pair.swarmd().kill();
         pair.swarmd().start_and_wait_ready();
@@ -284,7 +291,8 @@ fn mounted_socket_works_after_a_restart() {
         socket.display()
     ));
 
-    // A socket that swarmd binds itself is new, so the task that mounts it is replaced.
+    // Without the listener and its variables, swarmd binds a new socket. The task that mounts the
+    // old one is replaced, and the other task is not.
     drop(listener);
     std::fs::remove_file(&socket).unwrap();
     pair.swarmd().env.clear();

@@ -12,20 +12,27 @@ const PREPARED: &str = "docker ps -a --format {{.Names}} | cut -d. -f1 | sort | 
 
 /// A backup has no volumes. After a restore on a new host, a service whose volume is missing or
 /// empty must not start without its data. It waits until the operator accepts the volume.
+///
+/// A revert, which hands the swarm back to Docker's own manager, would end that wait. So it is
+/// refused while a service waits, and succeeds afterwards.
 #[test]
 fn service_waits_for_a_volume_that_was_not_copied() {
     if !engine_available() {
         return;
     }
 
-    // Start the old host. It leaves port 2377 free, because the test ends with a revert, which
-    // hands the swarm back to Docker's own manager.
+    // Start the old host. It leaves port 2377 free for Docker's manager, which the revert starts.
     let lan = Lan::new();
     let mut old = Machine::start(&lan, Setup::Pair);
     old.sh("docker swarm init --listen-addr 0.0.0.0:2378");
 
-    // Four services are named after what will happen to their volumes. Of two more, `reader` also
-    // mounts the volume `late`, and `plain` has none.
+    // Four services and their volumes are named after their fate: the volume is copied in time,
+    // copied late or left empty, or the service is removed. Of two more, `reader` also mounts the
+    // volume `late`, and `plain` has none.
+    //
+    // The wait must not depend on how a service is placed. So `late` has the affinity `prefer`,
+    // which normally lets a task start without its data, `empty` is pinned to the node, and
+    // `reader` is global.
     for (name, flags) in [
         ("copied", ""),
         ("removed", ""),
@@ -39,7 +46,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     old.create_service("plain", "");
     old.wait_output("docker service ls | grep -c 1/1", "6");
 
-    // Give each volume a file, an owner and a mode. Then back up the host and turn it off.
+    // Give each volume a file, and an owner (the services' user 70) and a mode that must survive
+    // the move. Then back up the host and turn it off.
     let from = old.sh(VOLUMES_DIR);
     old.sh(&format!(
         "for dir in {from}/*/_data; do \
@@ -56,7 +64,9 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         "cp -a {from}/copied {to}; cp -a {from}/copied {to}/newer; docker volume create empty"
     ));
 
-    // Restore the backup, with a flag that the revert will need. The report names what is missing.
+    // Restore the backup, with a flag that the revert will need. The report has no advice on how
+    // former managers rejoin, since this was the only one. It gives a remedy for each missing
+    // volume.
     new.swarmd().flags.push("--allow-engine-managers".into());
     restore(&mut new, &backup);
     let report = new.sh("swarmctl cluster recover --yes");
@@ -66,7 +76,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     assert_contains(&report, "`swarmctl volume accept --allow-empty empty`");
     new.sh("docker service rm removed");
 
-    // Only the services that have their data, or need none, get a container.
+    // Only the services that have their data, or need none, get a container: `PREPARED` lists the
+    // services with one, started or not. Nothing has created an empty `late` either.
     let assert_has_data = |service: &str| {
         let read = "sh -c 'stat -c %u:%a /data; cat /data/table'";
         let script = format!("docker exec $(docker ps -q -f name=^{service}) {read}");
@@ -86,7 +97,8 @@ fn service_waits_for_a_volume_that_was_not_copied() {
         "3",
     );
 
-    // Neither a revert nor a mistaken `volume accept` ends that wait.
+    // Neither a revert nor a mistaken `volume accept` ends that wait. Accepting fails for a volume
+    // without data, and fails as a whole if one of the names is unknown.
     let refusal = swarmctl_migrate(&new, &format!("revert --force {BACKUPS}")).unwrap_err();
     assert_contains(&refusal, "volumes of a restored host: empty, late\n");
     new.assert_fails("swarmctl volume accept late", "without data");

@@ -78,8 +78,8 @@ mod slow {
     }
 
     /// In a raft group that a Docker Engine leads, a `swarmd` that is killed during its join
-    /// completes the join when restarted. But it cannot discard its log and rejoin, which needs a
-    /// new raft ID.
+    /// completes the join when restarted, even if the group has lost its leader meanwhile. But it
+    /// cannot discard its log and rejoin, which needs a new raft ID.
     #[test]
     #[ignore = "slow: make test-slow"]
     fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
@@ -98,7 +98,8 @@ mod slow {
             &token,
         ];
 
-        // Starts a joining `swarmd` that stops at a failpoint. `restart` lets it run past that.
+        // `spawn_held_at` starts a joining `swarmd` that blocks at a failpoint. `restart` kills it,
+        // and starts it again with the failpoint released.
         let spawn_held_at = |failpoint| {
             let mut node = Swarmd::prepare_on(&lan.add_host(), &flags);
             node.hold_at(failpoint);
@@ -129,7 +130,9 @@ mod slow {
         });
 
         // An Engine leader gives a returning node its old raft ID. A rejoin discards the log, which
-        // is unsafe under that ID, so it must fail, both through the Engine and through a `swarmd`.
+        // is unsafe under that ID, so the next start must fail. Save a copy of the state, and try
+        // it twice: through the Engine, which the join flags name, and through the `swarmd` manager
+        // `second`.
         third.kill();
         let saved = clone_node(&third);
         let join_flags = std::mem::take(&mut third.flags);
@@ -149,8 +152,9 @@ mod slow {
         third.flags = join_flags;
         third.start_and_wait_ready();
 
-        // A manager dies while a fourth voter joins. The quorum of three now depends on the joiner,
-        // so the Engine steps down, and the joiner must finish its join without a leader.
+        // A fourth voter is admitted, but blocks before it receives the state. Then `second` dies.
+        // The quorum of three now depends on the joiner, so the Engine steps down and `node ls`
+        // fails. The joiner must finish its join without a leader, after which writes commit again.
         let mut fourth = spawn_held_at("join::Snapshot");
         fourth.wait_line("joined the raft group");
         second.kill();

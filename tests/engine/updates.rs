@@ -101,7 +101,8 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
 }
 
 /// A rolling update replaces an Engine's containers in the configured order. If the image is
-/// missing or the health check fails, the update takes the configured failure action.
+/// missing or the health check fails, the update takes the configured failure action. A paused
+/// update can be rolled back by hand.
 #[test]
 fn containers_are_updated_and_rolled_back() {
     if !engine_available() {
@@ -128,6 +129,8 @@ fn containers_are_updated_and_rolled_back() {
         "100000",
     ]);
 
+    // Updates the service and waits until the update has completed. `running_range_during` returns
+    // the fewest and the most containers that ran at once meanwhile.
     let update = |flags: &[&str]| {
         let mut args = vec!["service", "update", "web"];
         args.extend_from_slice(flags);
@@ -139,14 +142,16 @@ fn containers_are_updated_and_rolled_back() {
     assert!(fewest >= 1 && most == 2, "{fewest} to {most} ran");
     assert_eq!(images(&engine), [NEXT_IMAGE, NEXT_IMAGE]);
 
-    // Start-first: the new container runs before the old one stops.
+    // Start-first: the new container runs before the old one stops, so none is missing and at least
+    // one is extra for a while.
     let (fewest, most) = running_range_during(&engine, || {
         update(&["--image", IMAGE, "--update-order=start-first"]);
     });
     assert!(fewest == 2 && most >= 3, "{fewest} to {most} ran");
     wait_two_on_original_image(&engine);
 
-    // An image that cannot be pulled triggers a rollback, and the reason is reported.
+    // An image that cannot be pulled, since no registry listens on port 1, triggers a rollback. The
+    // error of the command says so, and names the image.
     let before = engine.running_containers();
     let missing_image = "127.0.0.1:1/missing:1";
     let flags = ["--image", missing_image, "--update-failure-action=rollback"];
@@ -182,7 +187,7 @@ fn containers_are_updated_and_rolled_back() {
         "{error}"
     );
 
-    // A manual rollback restores both replicas.
+    // A manual rollback returns to the spec with the passing check, and both replicas run again.
     manager.ctl(&["service", "rollback", "web"]);
     wait_two_on_original_image(&engine);
 }

@@ -18,14 +18,19 @@ const WEB_CONTAINER: &str = "docker ps -q -f label=com.docker.swarm.service.name
 
 /// A template such as `PGPASSWORD={{secret "db"}}` puts a secret into an environment variable. A
 /// PostgreSQL login proves that the value arrives intact, and no API response or log may show it.
+///
+/// The test also covers templates for node labels, the change and rollback of such a secret, and
+/// the effect of templates on a downgrade and a revert.
 #[test]
 fn client_logs_in_with_a_password_that_no_answer_shows() {
     if !engine_available() || !postgres::available() {
         return;
     }
 
-    // A shared directory holds the secrets' files and the PostgreSQL image. The secret `key` has a
-    // version, followed by characters that are hard to quote.
+    // A shared directory holds the secrets' files and the PostgreSQL image. There are two secrets:
+    // the database's password, and `key`, which has a version followed by characters that are hard
+    // to quote. Both contain `PASSWORD`, and so `MARKER`, the word that the test searches for at
+    // the end.
     let shared = cleanup::directory_on_disk();
     std::fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
     let write = |name: &str, data: &str| std::fs::write(shared.path().join(name), data).unwrap();
@@ -48,8 +53,10 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         machine.sh(&format!("docker import {} postgres-test:1", tar.display()));
     }
 
-    // The stack's clients log in to the database, and then log the key's version, their node's
-    // label `rack` and its address. `wait_login` waits for that line.
+    // The stack file and the scripts come from tests/data/variables. The stack `shop` has the
+    // database `db` on the manager and the client `web` on the worker. A client gets both secrets
+    // in variables, logs in, and logs the key's version, its node's label `rack` and that node's
+    // address. `wait_login` waits until that is a service's newest line.
     let data = std::fs::canonicalize("tests/data/variables").unwrap();
     manager.sh(&format!("cp {}/* {dir}", data.display()));
     let in_dir = |script: &str| format!("cd {dir}; {script}");
@@ -61,8 +68,9 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         manager.wait_output(&script, &expected);
     };
 
-    // Deploy the stack and wait until its database is healthy. Then a service, its release command
-    // and a job all log in.
+    // Deploy the stack through the `deploy` socket, wait until its database is healthy, and create
+    // the job `report`, another client. `web`, its release command (which runs before each rollout)
+    // and the job all log in.
     write("password", PASSWORD);
     write_key("v1");
     manager.sh(&set_rack("r1"));
@@ -73,15 +81,16 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         wait_login(&manager, service, "v1", "r1");
     }
 
-    // Change the node's label and restart the manager, which sends the running task again.
+    // Change the node's label and restart the manager, which then sends the running task to the
+    // worker again. Keep the log of the first run for the search at the end.
     let container = worker.sh(WEB_CONTAINER);
     manager.sh(&set_rack("r2"));
     manager.swarmd().stop();
     let mut logs = manager.swarmd().read_log().join("\n");
     pair::spawn(manager.swarmd());
 
-    // The job's next task gets the new label, but the running container is not replaced. The key
-    // ends in a newline on purpose, so this update also prints a warning.
+    // Run the job again, retrying until the manager serves. Its new task gets the new label, but
+    // `web` keeps its container and its only task.
     manager.wait_output("docker service update -d --force report", "report");
     wait_login(&manager, "report", "v1", "r2");
     assert_eq!(worker.sh(WEB_CONTAINER), container);
@@ -103,7 +112,9 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     manager.sh("docker service rollback -d shop_web");
     wait_login(&manager, "shop_web", "v1", "r2");
 
-    // The responses show the template, but neither they nor any log has the password.
+    // `read-everything` queries the API in every role, and prints the service logs, the history, a
+    // diagnostics bundle and a plan. The responses show the template, but neither they nor any log
+    // has a secret.
     let answers = manager.sh(&in_dir("sh -e read-everything 2>&1"));
     assert_contains(&answers, "PGPASSWORD={{secret");
     logs += &manager.swarmd().read_log().join("\n");
@@ -111,8 +122,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
         assert_eq!(text.lines().find(|line| line.contains(MARKER)), None);
     }
 
-    // The templates allow a downgrade of swarmd. They prevent a revert to Docker's own manager,
-    // whose refusal names the three services that use them.
+    // The previous version of swarmd knows these templates, so it "can run" this cluster. Docker's
+    // own manager does not, so a revert to it is refused, naming the three services that use them.
     assert_contains(&manager.sh("swarmctl cluster check-downgrade"), "can run");
     manager.assert_fails(
         "swarmctl migrate plan --revert",

@@ -386,7 +386,9 @@ fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
 /// unless asked, and only reads the directories.
 #[test]
 fn diff_lists_changed_objects() {
-    // A manager has five services, numbered 2 to 6, and a secret with the value "needle-one".
+    // The fixture is a stopped manager with five services, `needle-service-2` to
+    // `needle-service-6`, and the secret `password`, which has the ID `secret-1` and the value
+    // "needle-one".
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     let ring = create_manager_with_secret(&first, None);
@@ -398,7 +400,8 @@ fn diff_lists_changed_objects() {
     let output = swarm_db(&["diff", a, b]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
 
-    // In the second, change a service and a secret, remove a service and add another.
+    // Apply one raft entry to the second copy. It changes a service and the secret, removes a
+    // service and adds another. Services 2, 5 and 6 stay the same.
     let mut changed = service(3);
     changed.spec.get_or_insert_default().mode =
         Some(Mode::Replicated(ReplicatedService { replicas: 5 }));
@@ -441,13 +444,14 @@ fn diff_lists_changed_objects() {
         assert!(lines.contains(&expected), "{expected} in\n{text}");
     }
 
-    // The JSON report has the same four differences.
+    // The JSON report, here in the opposite direction, also has four differences.
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
     assert_eq!(output.status.code(), Some(EXIT_DIFFERENT));
     let report: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
     assert_eq!(report["differences"].as_array().map(Vec::len), Some(4));
 
-    // It shows the changed values too, but the data of a secret only with `--show-secrets`.
+    // It shows the changed values too, but hides the data of a secret, both as text and in base64.
+    // `--show-secrets` reveals it in base64.
     let text = stdout(&output);
     assert!(
         !text.contains("needle-one") && text.contains("<hidden>"),
@@ -474,13 +478,16 @@ fn output_names_hosts_images_errors_and_times() {
     const WRITTEN: &str = "2027-01-15T08:00:00Z";
     const WRITTEN_UNIX_SECS: i64 = 1_800_000_000;
 
+    // The fixture is a stopped manager: node `node1` of the cluster `cluster1`, and its only raft
+    // member, with the ID 0xabc at 127.0.0.1:2377. Its `service(3)` is named `needle-service-3`.
     // `old` stays as it is, so that `diff` has something to compare with.
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let [old, new, backups] = ["old", "new", "backups"].map(|name| temp.path().join(name));
     let ring = create_manager_with_secret(&old, None);
     copy(&old, &new);
 
-    // Give a service an image, a scale and the time `WRITTEN`.
+    // Give that service an image, a scale and the update time `WRITTEN`. Raft entries have no time
+    // of their own, so `swarm-db` takes it from their objects.
     let mut web = service(3);
     let meta = web.meta.get_or_insert_with(Meta::default);
     meta.updated_at.get_or_insert_default().seconds = WRITTEN_UNIX_SECS;
@@ -496,7 +503,8 @@ fn output_names_hosts_images_errors_and_times() {
         Target::Service(web),
     )];
 
-    // Add three nodes, each with a pending task. Two of the nodes have the same hostname.
+    // In the same entry, add three nodes, each with a pending task. `node1` gives the manager
+    // itself the hostname `alpha`, and the other two share a hostname.
     for (id, hostname) in [("node1", "alpha"), ("node2", "beta"), ("node3", "beta")] {
         let mut node = Node {
             id: id.into(),
@@ -524,8 +532,9 @@ fn output_names_hosts_images_errors_and_times() {
         },
     );
 
-    // `inspect` names the host and the time of the last write. It also describes the raft member
-    // (ID 0xabc), the service with its image but not the digest, and the task's error.
+    // `inspect` names the host and the time of the last write. It also describes the raft member,
+    // the service with its image (the trailing space shows that the digest is cut off), and the
+    // task's error.
     let text = |arguments: &[&str]| single_spaced_lines(&stdout(&swarm_db(arguments))).join("\n");
     let dir = path_text(&new);
     let opening = "Cluster cluster1\nHost alpha, node node1\n";
@@ -551,7 +560,9 @@ fn output_names_hosts_images_errors_and_times() {
         "spec.replicated, spec.task, meta.updatedAt",
     );
 
-    // The report on a backup gives the time of the backup instead. "20" is the start of its year.
+    // `backup` prints the path of the new backup. The report on it gives the time of the backup
+    // instead, which is now; "20" is the start of the year. A backup has no raft log, and that must
+    // not be reported as unreadable.
     let backup = text(&["backup", dir, path_text(&backups)]);
     let report = text(&["inspect", &backup]);
     assert!(

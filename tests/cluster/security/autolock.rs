@@ -291,6 +291,9 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
 
 /// With autolock, a manager's key file is encrypted with the last unlock key that the manager has
 /// seen. Its start, a forced recovery and the restore of its backup all need that key.
+///
+/// The test also follows the key file through changes of membership: it is encrypted from the start
+/// of a join, and decrypted by a demotion or by disabling autolock. Leaving needs no key.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_cluster_rotates_key_and_recovers() {
     // Lock a cluster of two managers.
@@ -322,7 +325,9 @@ async fn locked_cluster_rotates_key_and_recovers() {
     wait_locked_with(&nodes[..2], &second_key);
     assert!(is_locked_with(&nodes[2], &first_key));
 
-    // Started with the previous key, it rejoins and adopts the current one.
+    // Discard its raft data with `swarm-db rejoin`, and start it with the previous key. It joins
+    // again and adopts the current key. `write_unlock_key` returns the flags that name the key's
+    // file.
     let flags = write_unlock_key(&nodes[2], &first_key);
     nodes[2].flags.extend(flags);
     rejoin(&nodes[2], None);
@@ -357,7 +362,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         }
     });
 
-    // Lose the quorum. Forcing a new cluster fails with a former key.
+    // Kill both remaining managers. Forcing a new cluster on one of them fails with a former key.
     nodes[1].kill();
     nodes[0].kill();
     let key_file_before = key_file_text(&nodes[0]);
@@ -382,7 +387,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
     );
     assert_eq!(key_file_text(&survivor), key_file_before);
 
-    // Without a key, the recovery waits for `swarmctl unlock`. It keeps the key and the data.
+    // Started without a key, the manager logs that it is locked and waits for `swarmctl unlock`. It
+    // then recovers as the only member, with the same unlock key and data.
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let unlocked = unlock(&survivor, &third_key.text());
@@ -433,7 +439,8 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert!(restored.ctl(&["config", "ls"]).contains("kept"));
     assert!(is_locked_with(&restored, &third_key));
 
-    // A locked manager can leave without its key. Its data moves to the directory `quarantine`.
+    // Start the old manager again without a key. It can leave the cluster while locked, which moves
+    // its data to one new entry in the directory `quarantine`.
     survivor.spawn();
     survivor.wait_line(LOCKED);
     let output = leave(&survivor, &["--force"]);

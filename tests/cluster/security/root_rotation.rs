@@ -43,7 +43,11 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
 }
 
 /// A rotation of the root CA continues after its leader is killed, waits for offline nodes, and can
-/// be aborted. Once a rotation completes, all nodes reconnect under the new root.
+/// be aborted. A second rotation, to a root that the operator supplies, completes, and all nodes
+/// reconnect under that root.
+///
+/// A rotation has two steps. First, each node gets a certificate from the new root, which the old
+/// root has cross-signed. Only when all have one do the trusted root and the join tokens change.
 #[test]
 fn root_rotation_survives_failures() {
     // The cluster has five nodes: three managers and two workers.
@@ -55,15 +59,16 @@ fn root_rotation_survives_failures() {
     let old_root = trusted_root_pem(&online_worker);
     let old_token = managers[other].token("worker");
 
-    // One worker is offline, and the leader dies right after the rotation starts. All nodes but
-    // that worker switch to the new root.
+    // One worker is offline, and the leader dies right after the rotation starts. The other four
+    // nodes still get their new certificates, which leaves one node pending.
     offline_worker.kill();
     managers[other].ctl(&["ca", "rotate", "--detach"]);
     managers[leader].kill();
     managers[leader].start_and_wait_ready();
     wait_pending_nodes(&managers[other], 1);
 
-    // The rotation waits for that node, so the old root and token stay in use.
+    // The rotation waits for that node, so the second step has not happened: the old root is still
+    // the trusted one, and the token is unchanged.
     let ca_status = managers[other].ctl(&["ca", "show"]);
     let offline_id = id_of(&offline_worker);
     assert!(
@@ -104,8 +109,8 @@ fn root_rotation_survives_failures() {
         "a root without its key needs an external CA: {error}"
     );
 
-    // With the key, the rotation begins. The nodes that have already switched must switch again,
-    // and only the offline worker stays pending.
+    // With the key, the rotation begins. The four online nodes get certificates from this root too,
+    // and again only the offline worker stays pending.
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
     wait_pending_nodes(&managers[other], 1);
 
@@ -119,7 +124,8 @@ fn root_rotation_survives_failures() {
     }
     assert_ne!(managers[other].token("worker"), old_token);
 
-    // All nodes reconnect under the new root, and a sixth node joins.
+    // Restart the managers, so that all nodes must reconnect under the new root. A sixth node
+    // joins.
     for manager in &mut managers {
         manager.kill();
         manager.start_and_wait_ready();

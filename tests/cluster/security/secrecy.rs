@@ -34,7 +34,8 @@ fn write_bundle(node: &mut Swarmd) -> String {
 /// cluster, and its output must hold no secret.
 #[test]
 fn bundle_needs_no_quorum_and_contains_no_secret() {
-    // Every confidential value of this test contains "needle", except for the generated keys.
+    // Every confidential value of this test contains "needle", except for the generated keys. The
+    // first manager logs text and runs the tasks as processes. The second logs JSON and is drained.
     let first = Swarmd::start(&[
         "--executor=process",
         "--log-level=debug",
@@ -47,9 +48,12 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
     let mut nodes = [first, second];
     wait_converged(&nodes);
 
-    // Put a needle into every place that can hold a secret, including the configuration file. A
-    // fake `journalctl` supplies the log. The script prints only the last part of each generated
-    // key: the two join tokens, a further token and the unlock key.
+    // Put a needle into every place that can hold a secret. That includes a comment and a misspelt
+    // setting (`notify-ulr`) in the configuration file, and a stray line from `journalctl`, which
+    // is a fake that prints the file `journal`.
+    //
+    // The script's only output, through descriptor 3, is the secret last part of each generated
+    // key. There are at least four: the two join tokens, a further token and the unlock key.
     let keys = sh(
         &nodes[0],
         r#"exec 3>&1 >/dev/null
@@ -76,7 +80,9 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         has_both.then_some(()).ok_or(text)
     });
 
-    // Takes a bundle, and checks that it has the expected diagnostics and no confidential value.
+    // Takes a bundle, for which `write_bundle` first copies the node's log to `journal`. It must
+    // have no confidential value, but the `expected` texts, the version, the harmless setting from
+    // the configuration file and a line of the log.
     let check_bundle = |node: &mut Swarmd, expected: &[&str]| {
         let bundle = write_bundle(node);
         for secret in keys.lines().chain(["needle", "PRIVATE KEY"]) {
@@ -92,7 +98,8 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         }
     };
 
-    // A follower's bundle has its flags, without the join token, and the cluster's settings.
+    // Give the follower the same two files. Its bundle has its flags, without the value of the join
+    // token, and the cluster's settings, such as the heartbeat period.
     let [first, second] = &mut nodes;
     sh(
         first,
@@ -122,7 +129,7 @@ fn bundle_needs_no_quorum_and_contains_no_secret() {
         ],
     );
 
-    // A bundle can even be taken where no manager runs.
+    // A bundle can even be taken on the follower, which is still dead.
     check_bundle(second, &["cannot reach the manager"]);
 }
 

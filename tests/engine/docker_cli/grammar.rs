@@ -132,18 +132,21 @@ fn normalize(value: &mut Value) {
 }
 
 /// `swarmctl` can replace the docker CLI: the same command line stores the same spec, and prints
-/// the same columns.
+/// the same columns. The two can also be mixed on one service without restarting its tasks.
 #[test]
 fn swarmctl_and_docker_produce_equal_specs_and_columns() {
     if !engine_available() {
         return;
     }
 
-    // Each CLI gets a manager of its own.
+    // Each CLI gets a manager of its own, with the networks, secrets and configs that `COMMANDS`
+    // uses.
     let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);
 
-    // Each line of `COMMANDS` must store the same spec through both CLIs. The services are named
-    // after their line (s00 is the first), and an update applies to the one that was created last.
+    // Each line of `COMMANDS` (tests/data/service-commands.txt) must store the same spec through
+    // both CLIs. `apply` runs a line and returns that spec, without differences of IDs or list
+    // order. The services are named after their line (s00 is the first), and an update applies to
+    // the one that was created last.
     let (mut service, mut differences) = (String::new(), String::new());
     let lines = COMMANDS
         .lines()
@@ -156,6 +159,8 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         if actual != expected {
             differences += &format!("{line}\n  swarmctl: {actual}\n  docker:   {expected}\n");
         }
+
+        // Docker's form of the spec omits the registry credentials, so compare them separately.
         if line.contains("--with-registry-auth") {
             assert_eq!(
                 ours.stored_registry_auth(&service),
@@ -179,7 +184,8 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         assert_eq!(stored_spec(), before, "updated by {other}");
     }
 
-    // Lists, filters and templates print the same words. `sed 1!d` keeps only the header line.
+    // Lists, filters and templates print the same words about the objects that `COMMANDS` has left.
+    // `sed 1!d` keeps only the header line. Empty output fails, since it would prove nothing.
     for command in [
         "service ls | sed 1!d",
         "service ps s00 | sed 1!d",

@@ -124,7 +124,8 @@ fn key_rotation_resumes_after_full_disk() {
         return;
     };
 
-    // Store the configs on the small disk.
+    // Store the configs on the small disk, one per `write`. The `create_service` before them is
+    // raft entry 1, which the fixture applies as the initial membership.
     let path = temp.path().join("state");
     let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     let mut member = open_member(&path, &ring);
@@ -149,7 +150,8 @@ fn key_rotation_resumes_after_full_disk() {
             open_member(&path, &keys.data_keys().expect("data keys"));
         let log = SharedLog(Arc::new(Mutex::new(stores.log)));
 
-        // Fill the disk as the phase begins. A rotation that fails stays due, and damages nothing.
+        // Rotate the key, and fill the disk when the progress callback first reports the phase. A
+        // rotation that fails stays due, and damages nothing.
         let mut has_filled_disk = false;
         let result = rotate(&keys, &store, &log, &mut |progress| {
             if progress.phase == phase && !has_filled_disk {
@@ -167,7 +169,8 @@ fn key_rotation_resumes_after_full_disk() {
             "{phase:?}"
         );
 
-        // With space again, a retry completes the rotation without reopening the stores.
+        // With space again, a retry completes the rotation without reopening the stores. RocksDB
+        // needs a moment to recover, so retries may fail until the deadline.
         disk.remove_filler();
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while keys.deks().rotation_due() {
@@ -178,7 +181,8 @@ fn key_rotation_resumes_after_full_disk() {
             }
         }
 
-        // No config is lost, and the old key can no longer open the stores.
+        // No config is lost. Close the stores, so that `assert_rotated` can check that the new key
+        // opens them and the old key does not.
         assert_eq!(store.len(Table::Config), CONFIGS, "{phase:?}");
         drop((log, store, stores.db));
         assert_rotated(&path, &old_key);
