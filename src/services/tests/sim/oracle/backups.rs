@@ -172,7 +172,10 @@ impl Restored {
         // A replica that writes to a volume must wait for the other containers of its slot. The
         // exception is start-first, with which the operator has asked for an overlap. Any spec
         // since the task's creation counts, because the leader may have decided under any of them.
-        // As in `overlap.rs`, this rule is not for jobs.
+        // Jobs are exempt here, and `jobs.rs` does not judge a restored cluster, so no rule then
+        // forbids an overlap of a job's known tasks. The managers are stricter: a job's run waits
+        // for an earlier one that writes to its volume. `tests/predecessors.rs` checks that, though
+        // without a restore.
         let is_exclusive = task.job_iteration.is_none()
             && volume_mounts(task.spec(), task.slot)
                 .iter()

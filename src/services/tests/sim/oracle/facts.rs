@@ -225,7 +225,7 @@ impl Facts {
     }
 
     /// Returns true if the managers no longer expect a report about a task: its node was removed,
-    /// or it has no files and its node has been down for long.
+    /// or it has no writable mount and its node has been down for long.
     pub(crate) fn is_abandoned(&self, task: &Task) -> bool {
         let mut mounts = task.spec().container().mounts.iter();
         self.removed.get(&task.node_id) > Some(&self.created(task))

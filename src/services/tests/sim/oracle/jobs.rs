@@ -202,6 +202,10 @@ fn has_missed_its_time(name: &str, job: &Service, facts: &Facts) -> bool {
     };
     let now = time::now().seconds;
     let latest = now - now % period;
+
+    // Returns true if an event of this age came more than 2 s before `latest`. The leader notes a
+    // new schedule only on its next tick, up to a second later, and serves no time up to then. The
+    // margin allows for that second, and for another that a commit may take.
     let is_before_latest = |age: Duration| age.as_secs() as i64 > now - latest + 2;
 
     // A leader that fails just after a deploy may not have noted the schedule.

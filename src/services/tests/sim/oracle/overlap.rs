@@ -88,8 +88,9 @@ fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
 
 /// Returns true if the managers no longer have to wait for a task, even on its own node.
 ///
-/// The removal of a node ends the wait. Restoring it resumes the wait only for a stateful task whose
-/// slot has been waiting for that node all along. A long outage ends it for a task without files.
+/// The removal of a node ends the wait. Restoring it resumes the wait only for a stateful task
+/// whose slot has been waiting for that node all along. A long outage ends it for a task without a
+/// writable mount.
 fn is_given_up(task: &Task, facts: &Facts) -> bool {
     if facts.removed.get(&task.node_id) > Some(&facts.created(task)) {
         return !share_state(task, task, facts) || facts.superseded.contains(&task.id);

@@ -91,6 +91,10 @@ pub(super) fn judge_assignment(task: &Task, facts: &Facts, trace: &mut Trace) {
         if volume.spec().availability() != VolumeAvailability::Active || volume.pending_delete {
             violate(Rule::PlacedAsAsked, "has a volume that is not active");
         }
+
+        // Simulated nodes report no topology, as Engines do not, so the label `zone` stands in for
+        // it. The scheduler rules out only a node that is known to be in another zone, and accepts
+        // one without the label. See `is_accessible` in `model/csi/claims.rs`.
         let mut topologies = volume.volume_info().accessible_topology.iter();
         if topologies.any(|it| zone(node).is_some_and(|zone| *zone != it.segments["zone"])) {
             violate(Rule::PlacedAsAsked, "is outside the zone of its volume");
@@ -343,7 +347,10 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
         return Some((delay, "its service or node is removed"));
     };
 
-    // A task stays on a down node that has its data, because it could run nowhere else.
+    // A task stays on a down node that has its data, because it could run nowhere else. For a task
+    // with a cluster volume, this check is more tolerant than the managers. They do replace that
+    // task, although its replacement must wait until the down node gives up the volume. The script
+    // `disk_lost_node` checks that.
     if facts.is_lost(&node.id) {
         let mounts = volume_mounts(task.spec(), task.slot);
         let has_data = mounts.iter().any(|mount| mount.is_writable)

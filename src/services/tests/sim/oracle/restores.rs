@@ -149,6 +149,11 @@ impl Restore {
                 all.iter()
                     .all(|it| is_free(it) && self.selects(it) == self.selects(&all[0]))
             };
+
+            // Only the undoing of a removal is judged. A stack's return to an earlier time is
+            // rightly refused if the history no longer has all records and specs of that time. The
+            // oracle does not track those, so it accepts any refusal. The tests in
+            // `rpc/control/tests/history.rs` check both outcomes.
             return self.at.is_none() && facts.revisions.values().all(is_stable);
         }
 

@@ -107,7 +107,7 @@ impl Revisions {
         let has_new_spec = old.spec != new.spec;
 
         // One replica that has served may have upgraded a database, so a rollback must not skip its
-        // revision. With a writable mount a start is enough: files are converted before a task is
+        // revision. With a writable mount a start is enough: the data is converted before a task is
         // healthy.
         let has_served = |it: &Task| {
             is_current(it, old)
@@ -248,8 +248,11 @@ fn must_become_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts
             .iter()
             .all(|task| has_worked(task) && task.spec().placement == old.spec().task().placement);
 
-    // When another image arrives, one replica that works is enough, unless another is failing.
-    // A single failure from which its slot has recovered does not count.
+    // When another image arrives, one replica that works is enough, unless another is failing. A
+    // single failure from which its slot has recovered does not count. The managers apply this rule
+    // to global services too, but the oracle is more tolerant and demands only `is_confirmed` of
+    // those. Both modes share `RevisionHealth`, and the golden script `update_recovered` checks the
+    // rule with a replicated service.
     let is_sound = |slot: &[Arc<Task>]| {
         let own = slot.iter().map(|it| &**it).filter(|it| is_current(it, old));
         let own = Vec::from_iter(own);

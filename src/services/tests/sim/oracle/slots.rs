@@ -384,10 +384,15 @@ fn survey_history(service: &Service, facts: &Facts, backlog: &mut Backlog) {
             *count += 1;
 
             // A new leader counts the restart attempts from the stored tasks, so the first run and
-            // each restart stay. The check tolerates one task more than the limit.
+            // each restart stay.
             let attempts = task.spec().restart().max_attempts;
             let runs_max = attempts + 1;
             let limit = facts.history_limit.max(runs_max);
+
+            // The reaper deletes in batches, so a slot that restarts without delay is constantly
+            // above the exact limit. The check therefore tolerates one more task. The reaper's unit
+            // tests check exactly which tasks it deletes, and `tests/many_tasks.rs` bounds the
+            // excess in a crash loop.
             if *count > limit + 1 {
                 let text = format!("{} keeps too many tasks", service_name(task));
                 backlog.add(Rule::CleansUp, PROMPTLY, text);
