@@ -323,7 +323,7 @@ mod tests {
         assert_eq!(objects(), (clusters.clone(), networks.clone(), nodes));
         assert_eq!(store.store().applied(), applied);
 
-        // Another leader adds only its own node.
+        // Another leader adds only its own node, as a manager.
         assert!(!creates_cluster("second").await);
         let (clusters_now, networks_now, nodes) = objects();
         assert_eq!((clusters_now, networks_now), (clusters, networks));

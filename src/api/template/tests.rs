@@ -81,7 +81,8 @@ fn valid_templates_expand() {
 fn invalid_templates_report_the_cause() {
     // Each row has a template in the syntax of Go, and the whole error of its expansion.
     for (template, reason) in [
-        // Fields that do not exist.
+        // Fields that do not exist. The "context" is the root object, and the service in it has
+        // only the labels `a` and `b`.
         (
             "{{if .Missing.x}}{{end}}",
             "can't evaluate field Missing in a context",
@@ -111,7 +112,7 @@ fn invalid_templates_report_the_cause() {
         ("{{}}", "missing value for command"),
         ("{{if}}{{end}}", "missing value for if"),
         ("{{.Task.ID |}}", "missing value for command"),
-        // Unknown functions and variables.
+        // Unknown functions and variables. A variable ends with the block that declares it.
         ("{{nofunction}}", "function \"nofunction\" not defined"),
         ("{{env \"HOME\"}}", "function \"env\" not defined"),
         ("{{$x}}", "undefined variable \"$x\""),
@@ -145,7 +146,7 @@ fn invalid_templates_report_the_cause() {
             "can't give arguments to something that is not a function",
         ),
         ("{{$a, $b := 1}}", "too many declarations"),
-        // Wrong arguments.
+        // Wrong arguments. `.Task.Slot` is a string, not a number.
         ("{{join}}", "join needs a separator"),
         ("{{join \",\" 1}}", "join expected a string, got a number"),
         ("{{eq .Task.Slot 10}}", "incompatible types for comparison"),

@@ -330,6 +330,8 @@ mod tests {
     #[test]
     fn protect_handles_every_passphrase_combination() {
         // The same key in three forms: plain, and encrypted with the passphrases "a" and "b".
+        // `with_passphrases` takes the current passphrase and the previous one. An empty one is
+        // unset.
         let plain = pem_of(&key().to_traditional().unwrap());
         let encrypted_with = |passphrase: &str| {
             with_passphrases(passphrase, "")
@@ -371,7 +373,8 @@ mod tests {
             let result = result.unwrap();
             let reader = with_passphrases(result_passphrase, UNSET);
 
-            // The stored bytes change only if their protection does. Without passphrases it cannot.
+            // The stored bytes change exactly if their protection does, that is, whether and with
+            // which passphrase they are encrypted. With neither passphrase set, nothing may change.
             let protection_changed = match (current, previous) {
                 (UNSET, UNSET) => false,
                 _ => reader.protection(stored).unwrap() != reader.protection(&result).unwrap(),

@@ -156,7 +156,8 @@ mod tests {
         let dir = dir.path();
         let roots = roots_of_every_kind(dir);
 
-        // OpenSSL reads the roots from files.
+        // Two of the roots are our own, and OpenSSL has made the others with EC and RSA keys. Write
+        // them to files, from which OpenSSL verifies.
         let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
         for (name, root) in &roots {
             write(&format!("{name}.root"), root.roots_pem());
@@ -170,7 +171,9 @@ mod tests {
             organization: "cluster",
         };
 
-        // Rotate from each root to each other one, and issue a certificate during the rotation.
+        // Rotate from each root to each other one, and issue a certificate during the rotation. The
+        // CA then still trusts the old root, but signs with the new root's key, under the
+        // cross-signed intermediate.
         for (old_name, old) in &roots {
             for (new_name, new) in &roots {
                 if old_name == new_name {
@@ -189,7 +192,8 @@ mod tests {
                 write("cross", &cross);
                 write("issued", &issued);
 
-                // Both roots accept that certificate, in OpenSSL and in our own verifier.
+                // Both roots accept that certificate, in OpenSSL and in our own verifier. A node
+                // uses it as a client and as a server. `-untrusted` gives OpenSSL the intermediate.
                 for root in [old_name, new_name] {
                     for purpose in ["sslclient", "sslserver"] {
                         let root = format!("{root}.root");
@@ -203,7 +207,8 @@ mod tests {
                     verifier.verify(&issued, SystemTime::now()).unwrap();
                 }
 
-                // Without the cross-signed intermediate, the old root does not accept it.
+                // Without the cross-signed intermediate, the old root does not accept it. OpenSSL
+                // reads only the first certificate of the file `issued`.
                 let without_intermediate =
                     ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
                 let (_, succeeded) = openssl(dir, &without_intermediate);

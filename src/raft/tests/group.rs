@@ -160,7 +160,8 @@ fn group_replicates_and_survives_leader_loss() {
         node.wait_for_role(|role| (role == follower).then_some(()));
     }
 
-    // Cut the leader off with a write in flight. The others elect a new one.
+    // Cut the leader off with a write in flight: unlike `write`, `propose` only queues it. Then
+    // wait for a leader other than the old one.
     group.network.isolated.lock().insert(old_leader_id);
     leader.propose(term, b"cut off").unwrap();
     let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
@@ -173,8 +174,8 @@ fn group_replicates_and_survives_leader_loss() {
     );
     new_leader.write(new_term, b"second");
 
-    // Without a quorum the old leader steps down. It tells its state machine so, and refuses
-    // further writes.
+    // Without a quorum the old leader steps down, so its role no longer has a term. It tells its
+    // state machine so, and refuses further writes.
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
     leader
         .machine
@@ -466,7 +467,9 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     let mut rng = Lcg(/* seed */ 2377);
     let (_, first_term) = group.wait_for_leader(None);
 
-    // Write under each kind of partition, three times over.
+    // Write under each kind of partition, three times over. Each replaces the one before.
+    // `Minority` isolates up to two random members, `Links` cuts random links, and `Leader`
+    // isolates the leader. A round ends once a write is acknowledged, or at its timeout.
     let mut acked_writes = Vec::new();
     let partitions = [Minority, Links, Leader, Healed].repeat(3);
     for (round, partition) in partitions.into_iter().enumerate() {
@@ -481,8 +484,9 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         }
     }
 
-    // The network is now healed. Wait until a last write has reached every member. It may take
-    // several attempts, because leadership can still move.
+    // The network is now healed. Wait until a last write has reached every member. Leadership can
+    // still move, so `try_write` may return false, for a write that was not applied in time. The
+    // limit of 100 attempts only keeps the test from hanging.
     let successful_attempt = (0..100).find(|attempt| {
         let (leader, term) = group.wait_for_leader(None);
         try_write(leader, term, format!("settled {attempt}").as_bytes())
@@ -495,7 +499,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         node.machine.wait_for(last_write.as_bytes());
     }
 
-    // Every member has applied the same writes in the same order.
+    // Every member has applied the same writes in the same order, up to that last one.
     let requests_through_last = |node| {
         let mut all = requests(node);
         let end = all

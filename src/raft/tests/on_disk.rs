@@ -366,7 +366,7 @@ mod counted {
         created.await.unwrap();
 
         // One thread keeps reading recent history. Each read must have exactly the entries that it
-        // asked for, or report that they are gone.
+        // asked for, those after `from` up to `to`, or report that they are gone.
         let should_stop = Arc::new(AtomicBool::new(false));
         let reader = {
             let (manager, should_stop) = (manager.clone(), should_stop.clone());
@@ -392,7 +392,8 @@ mod counted {
             })
         };
 
-        // Meanwhile four writers make the log grow.
+        // Meanwhile four writers make the log grow, with one new object per entry. `scaled`
+        // shortens the run, except in `make soak`.
         let names = (0..scaled(30_000)).map(|number| format!("c{number}"));
         futures::stream::iter(names)
             .for_each_concurrent(4, |name| {
@@ -529,7 +530,8 @@ mod integration {
             const UPDATES: usize = 1_000_000;
             const ALLOWANCE_BYTES: u64 = 256 << 20;
 
-            // Start a manager whose limits shrink with the number of updates.
+            // Start a manager whose limits shrink with the number of updates. `scaled` reduces that
+            // number, except in `make soak`.
             let scale = |full: u64| full * scaled(UPDATES) as u64 / UPDATES as u64;
             let mut options = RaftStoreOptions::default();
             options.log.file_bytes = scale(options.log.file_bytes);
@@ -557,7 +559,8 @@ mod integration {
                 ..Default::default()
             };
 
-            // Create the objects.
+            // Create the objects. The batch groups these writes and the updates below into
+            // transactions.
             let mut batch = manager.store.batch();
             for number in 0..OBJECTS {
                 let new = object(number);

@@ -602,7 +602,8 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
     }
 
     // The test plays the members 2 and 3. It hands their messages to `step`, and finds the answers
-    // in the outbox.
+    // in the outbox. `message` builds one from the given sender, in term 100 unless `of_term` sets
+    // another.
     let step = |message| {
         let message = crate::raft::convert::message_from_wire(message);
         node.member.step(message.unwrap());
@@ -612,7 +613,8 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         ..message(kind, from)
     };
 
-    // Returns a closure that lists the `(recipient, term)` of each sent message of one kind.
+    // Returns a closure that lists the `(recipient, term)` of each sent message of one kind. It
+    // gives `None` if there is none, which makes `wait` go on waiting.
     let sent_of_kind = |kind: MessageType| {
         move |sent: &mut Vec<Message>| {
             let sent = sent
@@ -643,7 +645,8 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
     }
 
     // Member 3 asks for a vote twice, in term 100. Its log first ends one entry short of those that
-    // were lost, and then has them all.
+    // were lost, and then has them all. The term of its last entry, 99, is later than the
+    // heartbeat's, so only the index decides.
     for last in [999, 1000] {
         step(Message {
             index: Some(last),
@@ -656,7 +659,8 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
         .wait("a vote", sent_of_kind(MessageType::MsgVoteResp));
     node.stop();
 
-    // The member has answered only once: to member 3, in term 100.
+    // The member has answered only once: to member 3, in term 100. It drops the request of a
+    // candidate that lacks entries, without even a rejection.
     let votes = outbox.0.with(sent_of_kind(MessageType::MsgVoteResp));
     assert_eq!(
         votes,

@@ -296,7 +296,9 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         service
     };
 
-    // This container has a secret and a local volume, which Engines treat differently.
+    // This container has a secret and a local volume, which Engines treat differently. The secret
+    // matters only in a stack and the volume only in a replicated service, so both give a finding
+    // for `db`, and neither for the job `report`.
     let mut container = ContainerSpec::default();
     container.secrets.push(SecretReference::default());
     container.mounts.push(Mount {
@@ -331,7 +333,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
 
     // `etcd` has a disruption budget, `report` has a schedule, and `db` belongs to a stack. The
     // cluster also has a registry login, a volume that is awaited after a restore, and a variable
-    // of `db` that the managers fill in.
+    // of `db` that the managers fill in. The removed nodes are listed as none, since `None` would
+    // add a note that they were not checked.
     let inventory = Inventory {
         services: vec![
             held,
@@ -352,7 +355,8 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
         ..Default::default()
     };
 
-    // Every feature gets a finding, and the most severe come first.
+    // Every feature gets a finding, and the most severe come first. The managers of `mixed_group`
+    // are two Engines and two `swarmd` nodes, and cause no finding themselves.
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [

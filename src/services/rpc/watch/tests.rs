@@ -200,6 +200,7 @@ async fn history_is_not_sent_live_or_on_resumption() {
     }
 }
 
+/// A watch reports only the objects of its kind that match all of its filters.
 #[tokio::test]
 async fn filters_select_objects() {
     let test = TestStore::new();
@@ -239,7 +240,8 @@ async fn filters_select_objects() {
     )
     .await;
 
-    // Watches for creations of one kind, and returns the IDs in the first message.
+    // Watches for creations of one kind, and returns the IDs in the first message. That has all
+    // matches, because each `create` above is one transaction.
     let selected = async |kind: &str, filters: Vec<By>| {
         let request = resuming(version, &request(kind, CREATE, filters));
         let mut messages = watch(&store, request).await.unwrap();
@@ -257,7 +259,8 @@ async fn filters_select_objects() {
     let both = vec![By::NamePrefix("w".into()), By::IdPrefix("web1".into())];
     assert_eq!(selected("task", both).await, ["web1"]);
 
-    // `annotations` also indexes an object's name under the custom key "tag".
+    // `annotations` also indexes an object's name under the custom key "tag", so the prefix "d"
+    // finds the task that is named "db".
     let tag = By::CustomPrefix(SelectByCustom {
         index: "tag".into(),
         value: "d".into(),

@@ -56,6 +56,7 @@ async fn external_ca_signs_node_certificates() {
 /// If an external CA fails for a while, the nodes' requests stay pending and are signed later.
 #[tokio::test]
 async fn transient_failures_are_retried() {
+    // The cluster has its certificates signed by `external`. Its signing loop is not running.
     let (fixture, external) = with_external_ca().await;
 
     // Twenty nodes ask for a renewal, four more than the 16 that fit into one batch.
@@ -75,7 +76,7 @@ async fn transient_failures_are_retried() {
     }
 
     // Step the signing loop by hand, so that the test controls the time. A step plans a batch,
-    // performs it, and settles its outcome.
+    // performs it, and settles its outcome. `plan` returns `None` if no request is due.
     let service = fixture.service.clone();
     let guard = SigningGuard::start(service.clone()).unwrap();
     let mut signing = SigningLoop::new(service, guard.term.clone());
@@ -121,7 +122,7 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, later);
 
-    // The four nodes that were not tried have gone first.
+    // The nodes take turns, so this batch has begun with the four that were not tried.
     assert!(issued_node_numbers().ends_with(&[16, 17, 18, 19]));
 
     // The next batch finishes the rest.

@@ -70,6 +70,7 @@ async fn removed_node_is_listed_and_restored() {
     renew().await.unwrap();
 
     // Once it is removed, the node is listed with its name and the user who has removed it.
+    // `remove` calls the API as "operator".
     let before = Clock::system().unix_secs();
     remove(&control, &id).await;
     let listed = list_removed(&control).await;
@@ -87,7 +88,8 @@ async fn removed_node_is_listed_and_restored() {
     let expires = removed.certificate_expires_unix_seconds;
     assert!((expires - valid_until).abs() <= 60, "{removed:?}");
 
-    // A removed node cannot renew.
+    // A removed node cannot renew. Its certificate no longer counts, so the error asks for a join
+    // token.
     let error = renew().await.unwrap_err().to_string();
     assert!(error.contains("join token"), "{error}");
 

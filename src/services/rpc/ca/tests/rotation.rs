@@ -145,6 +145,8 @@ async fn create_many_nodes(fixture: &CaFixture) -> Vec<String> {
 /// only 30 at a time.
 #[tokio::test]
 async fn renews_thirty_nodes_per_batch() {
+    // Store node00 to node62. The first three are busy: their certificates are already in the
+    // states `Renew`, `Pending` and `Rotate`. No loop runs in the background.
     let fixture = CaFixture::stopped().await;
     let ids = create_many_nodes(&fixture).await;
     let busy_nodes: Vec<_> = ids[..3].iter().map(|id| fixture.node(id)).collect();
@@ -162,7 +164,9 @@ async fn renews_thirty_nodes_per_batch() {
         assert_eq!(fixture.node(id), *before, "busy nodes are untouched");
     }
 
-    // node00 to node30 finish rotating. A rotation to yet another root makes them renew again.
+    // node00 to node30 finish rotating: they report a certificate from the new root, and return to
+    // `Issued`. A rotation to yet another root makes them renew again, and its first batch does not
+    // wait for the interval.
     for id in &ids[..31] {
         fixture.report_issuer(id, &first.ca_cert).await;
     }
@@ -256,6 +260,7 @@ fn cluster_and_nodes(fixture: &CaFixture) -> (Cluster, Vec<Node>) {
     (Cluster::clone(&cluster.unwrap()), nodes)
 }
 
+/// The progress of a root rotation tells the operator why each node has no new certificate yet.
 #[tokio::test]
 async fn progress_explains_pending_nodes() {
     use crate::api::types::{NodeStatus, node_status::State as Status};
@@ -482,12 +487,14 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let client = connect(&address, TransportSecurity::node(&worker.security));
     let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
 
-    // Both nodes renew their certificates, and the rotation ends without their being told.
+    // Both nodes renew during the rotation, and get chains with the cross-signed intermediate. The
+    // rotation then ends, but neither node is given the new root. Wait until the CA signs without
+    // the intermediate, which the helper probes with requests in the manager's name.
     finish_rotation(&server, &[&worker, &manager], [&old.ca_cert, &next.ca_cert]).await;
     wait_for_new_signer(fixture, &manager).await;
 
-    // Neither node can verify its next certificate. The worker fetches the new root, and so renews.
-    // Its chain is then a single certificate, without the intermediate.
+    // Neither node can verify its next certificate. The worker's renewal reacts by fetching the new
+    // root, and so succeeds. Its chain is then a single certificate, without the intermediate.
     worker.renew(&server).await.unwrap();
     assert_eq!(worker.root_file(), next.ca_cert);
     assert_eq!(X509::parse_bundle(&worker.chain()).unwrap().len(), 1);
@@ -497,8 +504,9 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     assert!(error.contains("unknown authority"), "{error}");
     assert_eq!(manager.root_file(), old.ca_cert);
 
-    // The manager has only the old root, and the worker no longer sends the intermediate. The
-    // manager still accepts the worker, because it trusts the intermediate in its own chain.
+    // Serve the CA with the manager's stale TLS credentials. They have only the old root, and the
+    // worker no longer sends the intermediate. The manager still accepts the worker, because it
+    // trusts the intermediate in its own chain.
     let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let stale_manager = Address::tcp(&listener.local_addr().unwrap().to_string());
     let stop = CancellationToken::new();
@@ -506,12 +514,16 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     connect(&stale_manager, TransportSecurity::node(&worker.security))
         .await
         .unwrap();
+
+    // A call succeeds too. It returns the new root, because only the TLS credentials are stale: the
+    // answer comes from the fixture's store, in which the rotation has ended.
     let trusted = join::fetch_current_root(&stale_manager, &worker.security)
         .await
         .unwrap();
     assert_eq!(trusted.roots_pem(), next.ca_cert);
 
-    // After learning the new root, the manager renews and keeps the cross-signed intermediate.
+    // After learning the new root, the manager renews. It keeps the cross-signed intermediate in
+    // its chain, so a node that has only the old root can still verify it.
     let new_root = RootCa::from_roots(&next.ca_cert, SystemTime::now()).unwrap();
     manager.security.replace_root(new_root).unwrap();
     manager.renew(&server).await.unwrap();

@@ -298,7 +298,8 @@ fn fuzz_grpc_control() {
         .zip(requests)
         .map(|(rpc, request)| [vec![rpc], request].concat());
 
-    // Any answer will do, as long as the service does not panic.
+    // Any answer will do, as long as the service does not panic. Bytes that do not decode are
+    // skipped. The calls come from `w1`, because `attach_network` acts for the calling node.
     crate::testutil::fuzz::run("grpc_control", seeds.collect(), move |input| {
         let Some((rpc, bytes)) = input.split_first() else {
             return;

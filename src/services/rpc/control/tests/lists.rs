@@ -238,7 +238,7 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     .await;
     let id = service.id.as_str();
 
-    // Checks the IDs of the tasks that pass a filter.
+    // Checks the IDs of the tasks that pass a filter, in the order of the answer.
     let check = async |filter: &dyn Fn(&mut list_tasks_request::Filters), expected: &str| {
         assert_eq!(list_task_ids(&env, filter).await, expected);
     };

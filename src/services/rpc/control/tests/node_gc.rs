@@ -57,7 +57,8 @@ async fn down_workers_expire_if_retention_is_set() {
     let mut cluster = default_cluster();
     env.put([cluster.clone()]).await;
 
-    // Of four nodes, `gone` and `with-task` are down workers. `manager` is down too.
+    // Of four nodes, `gone` and `with-task` are down workers. `manager` is down too. All have a
+    // description, because a node that has never registered expires by another rule.
     let in_state = |id: &str, state: node_status::State| Node {
         status: Some(NodeStatus {
             state: state as i32,
@@ -101,7 +102,8 @@ async fn down_workers_expire_if_retention_is_set() {
     let all = ["gone", "manager", "ready", "with-task"];
     assert_eq!(remaining_after(61).await, all);
 
-    // With a retention of an hour, all nodes are still there after 59 minutes.
+    // With a retention of an hour, all nodes are still there after 59 minutes. The time counts from
+    // the last write to a node, which was just now.
     let spec = cluster.spec.get_or_insert_default();
     spec.annotations = labelled("default", &[(DOWN_NODE_RETENTION_LABEL, "1h")]);
     let stored = env.get::<Cluster>("cluster").unwrap();

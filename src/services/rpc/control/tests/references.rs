@@ -71,7 +71,8 @@ async fn secret_references_are_validated() {
     // Each case has a service's references, and the start of the answer to its creation. A
     // reference is given by the secret's ID, the secret's name, and the file.
     let cases: &[(&[SecretReference], &str)] = &[
-        // The ID and the name must belong to the same stored secret.
+        // The ID and the name must belong to the same stored secret. The error lists the names in
+        // the references that fail.
         (&[secret_file("s1", "secret-s1", "f")], "OK"),
         (
             &[secret_file("s9", "b", "f")],
@@ -131,6 +132,7 @@ async fn secret_references_are_validated() {
         (&[secret_file("s1", "secret-s1", "../x")], "OK"),
     ];
 
+    // `create_modified` removes the service again, so the cases are independent.
     for (references, expected) in cases {
         let mount = |spec: &mut ServiceSpec| container_mut(spec).secrets = references.to_vec();
         let outcome = create_modified(&env, mount).await;

@@ -151,12 +151,15 @@ async fn status_code(
 const OUR_WORKER: PeerCert = PeerCert::Named("worker", WORKER, CLUSTER_ID);
 const OUR_MANAGER: PeerCert = PeerCert::Named("manager", MANAGER, CLUSTER_ID);
 
+/// Each RPC is open to anyone, to the nodes of the cluster, or to its managers only. That holds for
+/// direct calls and for those that a manager forwards.
 #[tokio::test]
 async fn every_method_admits_only_its_allowed_callers() {
     use Access::{Anyone, Managers, Nodes};
     use PeerCert::{IncompleteSubject, Named, NoCert};
 
-    // Build the server of a leader.
+    // Build the authorization and proxy layers of a leader, around a service that answers every
+    // call with `Ok`. They take the node with the ID "removed" for a removed one.
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
     let factory = RequestFactory { cluster };
@@ -165,7 +168,8 @@ async fn every_method_admits_only_its_allowed_callers() {
     let leader = layered_service(group, node.security.clone());
 
     // Calls every method as the TLS peer `peer`, which may claim to forward for `origin`. The
-    // methods up to the level `granted` must accept the call, and all others must deny it.
+    // methods up to the level `granted` must accept the call, and all others must deny it. The
+    // levels ascend from `Anyone` through `Nodes` to `Managers`.
     let check = async |peer: PeerCert, origin: Option<PeerCert>, granted: Access| {
         for method in roles::all() {
             let request = factory.request(method.path, peer, origin);
@@ -186,7 +190,8 @@ async fn every_method_admits_only_its_allowed_callers() {
     check(OUR_WORKER, None, Nodes).await;
     check(OUR_MANAGER, None, Managers).await;
 
-    // A peer without a role reaches only the methods that are open to anyone.
+    // A peer without a role reaches only the methods that are open to anyone. `Named` is a
+    // certificate with a node ID, a role and a cluster ID, and "swarm-ca" is not a node's role.
     check(NoCert, None, Anyone).await;
     check(IncompleteSubject, None, Anyone).await;
     check(Named("a", "swarm-ca", CLUSTER_ID), None, Anyone).await;
