@@ -24,6 +24,9 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
 
     // The stop costs the group nothing if another task of the slot goes on as its member.
     let is_available = |it: &Task| has_run(it, facts, hosts) && !facts.is_lost(&it.node_id);
+
+    // An older task that still serves is that member even within its monitor period: the stopped
+    // task was only its successor.
     let keeps_slot =
         |it: &Task| is_available(it) || (is_serving(it) && facts.created(it) < facts.created(task));
 
@@ -52,7 +55,9 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut 
     }
 }
 
-/// Returns true if a successor may be waiting for the other replicas.
+/// Returns true if a successor may be waiting for the other replicas. To err towards true, it
+/// counts every eligible node as a member, and a replica as available only on a node that is
+/// reporting. A slot in which nothing serves has no member to lose, and never waits.
 pub(super) fn may_defer(new: &Task, facts: &Facts, hosts: &Hosts) -> bool {
     let is_available = |it: &Task| has_run(it, facts, hosts) && facts.is_reporting(&it.node_id);
     is_used_up(new, facts, is_available, |_| true)

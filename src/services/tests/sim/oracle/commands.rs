@@ -52,6 +52,8 @@ impl Commands {
                 Some(owner) => self.judge_run(service, owner, facts, trace),
                 None => self.observe_spec(change.old::<Service>().map(|it| &**it), service),
             },
+            // Only the stop of a started task is judged. One that has ended or was only prepared
+            // loses no work.
             AnyObject::Task(task) if !is_wanted(task) && !has_ended(task) => {
                 if let Some(old) = change.old::<Task>().filter(|old| is_to_run(old)) {
                     judge_stop(old, task, facts, trace);
@@ -192,7 +194,8 @@ fn is_result_lost(attempt: &Task, facts: &Facts) -> bool {
     }
 }
 
-/// Checks that no other command of the stack runs on a node that the managers still count on.
+/// Checks that no other command of the stack runs on a node that the managers still count on. If
+/// `task` itself was on a lost node, it may start late, after the managers have passed its turn on.
 fn judge_turn(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
     let stack = |it: &Task| it.service_annotations().labels.get(STACK_LABEL).cloned();
     for other in live_containers(hosts).map(|it| &*it.task) {

@@ -329,7 +329,8 @@ impl Data {
         };
 
         let revisions = facts.revisions(name, then);
-        // Scaling up and down again may retire any of the higher slots.
+        // Without a new slot number, the service has at most been scaled down. Scaling up and down
+        // again may retire any of the higher slots.
         let has_grown =
             |revision: &Revision| replicas(&revision.service) > Some(before.len() as u64);
         if slots.is_subset(&before) || revisions.iter().any(has_grown) {

@@ -58,7 +58,9 @@ impl Revision {
         matches!(self.affinity(), None | Some("require"))
     }
 
-    /// Returns true if `mount` makes a task of this service stateful.
+    /// Returns true if `mount` makes a task of this service stateful. Without a label, a sole
+    /// replica and a replica with a volume per slot are taken for databases. Several replicas with
+    /// one volume name are taken to be interchangeable.
     pub(super) fn is_state(&self, mount: &VolumeMount) -> bool {
         let Some(replicas) = replicas(&self.service) else {
             return false;
@@ -84,7 +86,8 @@ impl Revision {
             && self.affinity() != Some("require")
     }
 
-    /// Returns true if an update or rollback may stop a task before its successor is prepared.
+    /// Returns true if an update or rollback may stop a task before its successor is prepared. The
+    /// label has no effect on start-first.
     pub(super) fn skips_preparation(&self) -> bool {
         let labels = &self.service.spec().annotations().labels;
         labels
@@ -225,7 +228,8 @@ impl Facts {
     }
 
     /// Returns true if the managers no longer expect a report about a task: its node was removed,
-    /// or it has no writable mount and its node has been down for long.
+    /// or it has no writable mount and its node has been down for long. A task with such a mount
+    /// may still be writing, so its successor waits for its real end.
     pub(crate) fn is_abandoned(&self, task: &Task) -> bool {
         let mut mounts = task.spec().container().mounts.iter();
         self.removed.get(&task.node_id) > Some(&self.created(task))

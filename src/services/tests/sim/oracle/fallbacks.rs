@@ -63,6 +63,15 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, hosts: &Hosts, trace: &
     };
     let stored = facts.tasks.values();
     let noted = stored.filter(|it| it.service_id == task.service_id && is_noted(it));
+
+    // A newer task counts only if its stored state shows that it has run: it serves, or it has
+    // exited by itself. A task that the managers have stopped, as for a drain or a down node, may
+    // have changed the data too. But its host may never have reported the start, and the state
+    // `Shutdown` does not show whether there was one (see `has_tried_later_spec`).
+    //
+    // The managers then rely on a status check, which comes a second or more after a report, to
+    // have recorded the spec as tried. The oracle does not track those checks, so it excuses every
+    // such task, even one that the managers had time to note.
     for other in facts.slot_of(task).iter().chain(noted) {
         if version(other) > version(task)
             && (is_serving(other) || matches!(reason_of(other), Some(("ended", _))))
@@ -88,6 +97,8 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         || facts.nodes.get(&task.node_id).is_some_and(|node| {
             is_open(node) && satisfies(node, task.spec()) && meets_constraints(node, service)
         });
+
+    // Jobs have no last good spec to return to.
     let needs_restart = has_place
         && task.job_iteration.is_none()
         && task.spec().restart.is_none()
@@ -101,8 +112,9 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         && service.spec().task().container().image == "missing"
         && later.all(|it| image(it) == "missing");
 
-    // The old spec cannot return if that would mix two endpoint modes, hand out a revoked secret,
-    // or write to a volume that another service may have been given since.
+    // Only the service's previous spec is restarted, and no older one. It cannot return if that
+    // would mix two endpoint modes, hand out a revoked secret, or write to a volume that another
+    // service may have been given since.
     let can_return = task.spec == previous.task
         && service.spec().endpoint().mode == previous.endpoint().mode
         && !facts.needs_removed_secret(task.spec())

@@ -36,6 +36,8 @@ fn is_in_progress(task: &Task) -> bool {
     is_wanted(task) && !has_ended(task)
 }
 
+/// Returns true if a task has succeeded. After a restart of its Engine or host, the exit code 0
+/// does not show that the work was done.
 fn has_completed(task: &Task) -> bool {
     task.status().state() == TaskState::Complete && !was_interrupted(task)
 }
@@ -79,6 +81,14 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
             && other.job_iteration == task.job_iteration
             && !facts.deleted_tasks.contains(&other.id)
     };
+
+    // A completion counts only if its task was never told to stop. Otherwise the success may have
+    // been reported late, as by a node that was down, when the task had a replacement already. That
+    // replacement goes on, and is restarted if it fails. The script `job_late_result` has such a
+    // late report.
+    //
+    // An unfinished task counts only while it is stored: the managers delete a scheduled job's
+    // outdated task that has no node, without telling it to stop.
     let mut earlier = facts.slot_of(task).iter().filter(|it| is_peer(it));
     if earlier.any(|it| {
         (is_wanted(it) && has_completed(it))
@@ -110,6 +120,8 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         Some(("next-iteration", _)) => true,
         _ => false,
     };
+
+    // The tasks of an earlier run may be removed at any time.
     if is_wrong && task.job_iteration == job.job_status().job_iteration {
         trace.violate(
             Rule::CompletesOnce,
@@ -124,7 +136,8 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     let is_scheduled = |it: &Revision| period(&it.service).is_some();
 
     // No end is reported for a deleted task or from a lost node, so the next run cannot wait for
-    // it.
+    // it. A container that is newer than `task` is no fault either: the managers had moved on to
+    // the next run, and the host of `task` starts it late.
     for other in live_containers(hosts).map(|it| &*it.task) {
         if other.service_id == task.service_id
             && other.job_iteration != task.job_iteration
@@ -208,7 +221,8 @@ fn has_missed_its_time(name: &str, job: &Service, facts: &Facts) -> bool {
     // margin allows for that second, and for another that a commit may take.
     let is_before_latest = |age: Duration| age.as_secs() as i64 > now - latest + 2;
 
-    // A leader that fails just after a deploy may not have noted the schedule.
+    // A leader that fails just after a deploy may not have noted the schedule. That excuse ends
+    // once the job has a task of the current spec, since a leader has then acted on that spec.
     let spec_age = facts.revisions(name, facts.now)[0].time.elapsed();
     let is_covered = is_before_latest(spec_age.min(facts.term_length()))
         || facts

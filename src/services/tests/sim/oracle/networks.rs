@@ -166,6 +166,7 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
         needed.retain(|id| Some(*id) != ingress_id(facts));
     }
 
+    // A network that has been deleted meanwhile has no subnet to compare with.
     let is_usable = |(id, address): (&String, &String)| {
         let address: IpNet = address.parse().expect("an address with its prefix");
         let subnet = address.trunc().to_string();
@@ -210,7 +211,8 @@ pub(super) fn judge_neighbors(task: &Task, facts: &Facts, hosts: &Hosts, trace: 
             .collect()
     };
 
-    // The addresses of a task that the managers have given up are free, even if it still runs.
+    // The addresses of a task that the managers have given up are free, even if it still runs. The
+    // tasks of one service share its virtual IPs and ports.
     let own = endpoints(task);
     for other in live_containers(hosts).map(|it| &*it.task) {
         if other.service_id != task.service_id
@@ -326,6 +328,8 @@ pub(super) fn judge_deletion(id: &str, facts: &Facts, trace: &mut Trace) {
     }
 }
 
+/// Returns a task that keeps a network from being deleted. A task on a lost node does not, since
+/// its end may never be reported.
 fn user_of<'a>(network_id: &str, facts: &'a Facts) -> Option<&'a Task> {
     let nodes = facts.nodes.keys().filter(|id| !facts.is_lost(id));
     let mut tasks = nodes.flat_map(|id| facts.active_on(id));
@@ -387,6 +391,8 @@ fn survey_nodes(facts: &Facts, nearly_full: &BTreeSet<&String>, backlog: &mut Ba
         let used = tasks
             .flat_map(|task| each_address(&task.networks))
             .map(|(id, _)| id);
+
+        // A task on a down node can outlast its network; see `user_of`.
         let used = used.filter(|id| facts.networks.contains_key(*id));
         let needed = BTreeSet::from_iter(used.chain(ingress_id(facts)));
         let joined = BTreeSet::from_iter(each_address(&node.attachments).map(|(id, _)| id));

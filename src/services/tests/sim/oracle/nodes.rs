@@ -111,6 +111,8 @@ fn judge_variable(task: &Task, facts: &Facts, trace: &mut Trace) {
     let Some(variable) = container.env.iter().find(|entry| is_filled_variable(entry)) else {
         return;
     };
+
+    // As with files, a secret that has been deleted can no longer be sent.
     let secret_id = &container.secrets[0].secret_id;
     if !facts.files.contains_key(secret_id) {
         return;

@@ -108,11 +108,15 @@ impl Order {
     /// along.
     fn judge_stop(&mut self, task: &Task, service: &Service, facts: &Facts, trace: &mut Trace) {
         let slot = facts.slot_of(task);
+
+        // The stop causes no outage if the task was not running, or another task of its slot
+        // serves.
         let was_only_server =
             task.status().state() == TaskState::Running && !slot.iter().any(|it| is_serving(it));
 
         // A task that must give up a port or a mount, or make room for the dependency itself, stops
-        // without waiting. Another service may need what it holds.
+        // without waiting. Another service may need what it holds. A rollback never waits, and a
+        // successor that has been told to start is left to `judge_start`.
         match reason_of(task) {
             Some(("scale", _)) => _ = self.started.remove(&facts.life(task).slot),
             Some(("update", _)) if was_only_server && !may_have_lost_port(task, facts) => {
@@ -195,6 +199,9 @@ fn may_outlast_stop(task: &Task, facts: &Facts) -> bool {
     if is_to_run(task) {
         return true;
     }
+
+    // The stop does not wait for an attempt on a lost node, which can report no end. Nor does it
+    // wait for a cancelled attempt: that was never told to start, and so cannot succeed.
     facts.tasks.values().any(|other| {
         other.service_id == task.service_id
             && other.job_iteration == task.job_iteration
@@ -246,7 +253,8 @@ fn names(service: &Service) -> impl Iterator<Item = &str> {
     list.into_iter().flat_map(|list| list.split(','))
 }
 
-/// Yields the dependencies that are neither jobs nor lead back to the service.
+/// Yields the dependencies that are neither jobs nor lead back to the service. The managers ignore
+/// the others (`docs/reference/stacks.md`, "Start order").
 pub(crate) fn dependencies<'a>(
     service: &'a Service,
     facts: &'a Facts,

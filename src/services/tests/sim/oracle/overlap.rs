@@ -32,6 +32,9 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
         !share_state(task, other, facts)
             && facts.tasks.get(&other.id).is_none_or(|it| !is_wanted(it))
     };
+
+    // Even start-first allows only two tasks at once. If `task` itself is being stopped, its host
+    // has started it late, and the others did not have to wait for it.
     let is_crowded = !is_leaving(task) && rivals.iter().filter(|it| !is_leaving(it)).count() > 1;
 
     if is_crowded || !facts.revisions_of(newer).iter().any(allows_two) {
@@ -83,6 +86,8 @@ fn must_exclude(a: &Task, b: &Task, facts: &Facts) -> bool {
         let is_single = |revision: &Revision| replicas(&revision.service) <= Some(1);
         return share_slot(a, b) || facts.revisions_of(older).iter().all(is_single);
     }
+
+    // Without common data, a task waits only for its own slot, and not for a removed service.
     a.service_id == b.service_id && share_slot(a, b)
 }
 

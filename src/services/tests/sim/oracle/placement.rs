@@ -30,7 +30,8 @@ fn amounts(resources: &Resources) -> [i64; 3] {
     ]
 }
 
-/// Returns true if `others` leave enough of everything that `spec` reserves.
+/// Returns true if `others` leave enough of everything that `spec` reserves. A resource that it
+/// does not reserve is no obstacle, even on an overcommitted node.
 fn has_capacity(node: &Node, spec: &TaskSpec, others: &[&Task]) -> bool {
     let reserved = |spec: &TaskSpec| amounts(spec.resources().reservations());
     let capacity = amounts(node.description().resources());
@@ -119,6 +120,9 @@ fn start_first_predecessor<'a>(new: &Task, facts: &'a Facts) -> Option<&'a Task>
     let old = tasks.find(|it| {
         share_slot(it, new) && is_serving(it) && facts.created(it) < facts.created(new)
     })?;
+
+    // With the same spec, or from a disturbed node, the replacement may be a move and no update. A
+    // host port or a limit per node keeps the two tasks apart whatever room there is.
     let is_plain = old.spec != new.spec
         && host_ports(new).next().is_none()
         && new.spec().placement().max_replicas == 0
@@ -173,6 +177,9 @@ fn awaits_turn_in_vain(task: &Task, facts: &Facts) -> bool {
     };
     let node = &facts.nodes[&old.node_id];
     let others = Vec::from_iter(facts.active_on(&node.id).filter(|it| it.id != old.id));
+
+    // A task that is stopping or has a placed successor will free room, and a node that is
+    // reconnecting may bring some.
     let mut active = facts.tasks.values().filter(|it| is_active(it));
     accepts(node, task)
         && has_capacity(node, task.spec(), &others)
@@ -217,7 +224,8 @@ fn zone(node: &Node) -> Option<&String> {
 }
 
 /// Returns true if a new replica has gone to a node, or with a preference to a zone, that had more
-/// replicas than another. Replacements, data and failures can all justify that, and are left out.
+/// replicas than another. Replacements, data and failures can all justify that, and are left out. A
+/// global task has no choice of node, and the spread of jobs is not checked.
 fn is_unevenly_spread(task: &Task, chosen: &Node, facts: &Facts) -> bool {
     let is_plain =
         |tasks: &[Arc<Task>]| matches!(tasks, [only] if is_wanted(only) && only.spec == task.spec);
@@ -358,6 +366,8 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
         return (!has_data && task.volumes.is_empty()).then_some((delay, "its node is down"));
     }
 
+    // Only running tasks count towards the node's capacity, because a prepared successor may share
+    // the reservation of its predecessor.
     let is_running = |task: &&Task| is_wanted(task) && task.status().state() == TaskState::Running;
     let others = facts
         .active_on(&node.id)

@@ -52,7 +52,9 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
                     && file_ids(it.service.spec().task()).any(|used| used == id)
             });
 
-        // The stop of an earlier task may be on its way to the host.
+        // A task from before the removal is judged only if it is still wanted, because its stop may
+        // be on its way to the host. The leader must also have had time to stop it, and be in
+        // contact with its node.
         let is_overlooked = facts.tasks.get(&task.id).is_some_and(|it| is_wanted(it))
             && facts.is_reporting(&task.node_id)
             && time.elapsed().min(facts.term_length()) > 2 * COMMIT_TIME_MAX;
@@ -63,7 +65,8 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, trace: &mut Trace) {
     }
 }
 
-/// Checks that no task needs an old version that the leader has just deleted.
+/// Checks that no task needs an old version that the leader has just deleted. The tasks of a
+/// removed service do not count, since they are about to be stopped.
 pub(super) fn judge_deletion(id: &str, file: &Annotations, facts: &Facts, trace: &mut Trace) {
     let mut tasks = facts
         .tasks

@@ -42,6 +42,8 @@ impl Replacements {
                 self.drains
                     .insert(node.id.clone(), (Instant::now(), facts.now));
             }
+
+            // A job's task gets no successor, which would do its work a second time.
             AnyObject::Task(task)
                 if change.old::<Task>().is_some_and(|old| is_serving(old))
                     && !is_wanted(task)
@@ -166,6 +168,11 @@ impl Replacements {
 
         // Otherwise it stops with the last replica that moves, so that a database serves while the
         // image of its web server is pulled. A failed move or a lost port ends that wait.
+        //
+        // Here a replica moves only while its successor is being prepared or is starting. The
+        // managers are stricter: `drain::keeps_stranded` waits until that replica is told to stop,
+        // also while its successor is `Ready` or `Running`. The oracle does not check that last
+        // part of the wait. The script `drain_with_database` checks the wait during a pull.
         let is_moving = |task: &Task| {
             let states = [
                 TaskState::Assigned,
@@ -317,7 +324,9 @@ fn may_use_room(task: &Task, facts: &Facts) -> bool {
             .any(|node| satisfies(node, task.spec()))
 }
 
-/// Returns true if the scheduler must have known a node for the task.
+/// Returns true if the scheduler must have known a node for the task. A task that is still new has
+/// not reached the scheduler, a mount may tie a task to its old node, and the scheduler may not
+/// have seen a node that has only just changed.
 fn has_other_node(task: &Task, facts: &Facts) -> bool {
     task.status().state() == TaskState::Pending
         && task.spec().container().mounts.is_empty()

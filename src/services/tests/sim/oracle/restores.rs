@@ -28,6 +28,7 @@ pub(crate) struct Restore {
 
 impl Restore {
     pub(crate) fn judge(&self, facts: &Facts, trace: &mut Trace) {
+        // The job of a release command is not in the history, and is neither restored nor pruned.
         for (name, revisions) in &facts.revisions {
             if owner_name(name).is_none()
                 && let Some(mistake) = self.find_mistake(revisions, facts)
@@ -73,6 +74,9 @@ impl Restore {
                 .iter()
                 .any(|it| contents(it, facts) == contents(actual, facts))
         };
+
+        // A service that the restore has not written is not judged if the leader has rolled it back
+        // meanwhile.
         match written {
             Some(written) => (!ran(written)).then_some("has a spec that did not run"),
             None => (is_due && later.is_empty() && (last.removed.is_some() || !ran(last)))
@@ -145,6 +149,9 @@ impl Restore {
                         .iter()
                         .all(|port| port.published_port == 0)
             };
+
+            // A restore does not overwrite a service outside its stack. So it may be refused if a
+            // name has been used both inside and outside the stack.
             let is_stable = |all: &Vec<Revision>| {
                 all.iter()
                     .all(|it| is_free(it) && self.selects(it) == self.selects(&all[0]))
@@ -157,6 +164,13 @@ impl Restore {
             return self.at.is_none() && facts.revisions.values().all(is_stable);
         }
 
+        // A single service is restored by updating the one that has its name now. If that has
+        // another ID, it was created anew and may have another mode, which no update can change.
+        // The oracle does not compare the modes, although another ID alone is no obstacle. If it is
+        // in another stack, the restore refuses to overwrite it.
+        //
+        // A port may have been taken since, and a network, secret or config removed. For mounts,
+        // the oracle is merely cautious: the restore only notes the data that it leaves behind.
         candidates.iter().all(|it| {
             let (spec, task) = (it.service.spec(), it.service.spec().task());
             it.service.id == last.service.id

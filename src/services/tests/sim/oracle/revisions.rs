@@ -109,6 +109,11 @@ impl Revisions {
         // One replica that has served may have upgraded a database, so a rollback must not skip its
         // revision. With a writable mount a start is enough: the data is converted before a task is
         // healthy.
+        //
+        // A task that does not serve now can still show that its replica has: `longest_run` is
+        // recorded when a task exits by itself, and during an update it passes to a replacement
+        // with the same spec, as in a drain. Such a run counts unless the replica has failed, since
+        // a crash does not make a revision good.
         let has_served = |it: &Task| {
             is_current(it, old)
                 && (is_serving(it)
@@ -121,6 +126,9 @@ impl Revisions {
                         && it.status().state() != TaskState::Failed
                         && !TaskFacts::longest_run(it).is_zero()))
         };
+
+        // The managers take a revision for good this early only if the next one has another task
+        // template.
         let is_healthy = old.spec().task != new.spec().task && facts.tasks_of(old).any(has_served);
         if has_new_spec && (is_healthy || !self.tried.contains(&revision(old))) {
             self.accepted.insert(revision(old));
@@ -218,6 +226,7 @@ fn restores_target(old: &Service, new: &Service) -> bool {
             .or_insert(limit.clone());
     }
 
+    // If `old` has no credential, there is no newer one, and the target may keep its own.
     let credentials = ["", credential(new.spec().task())];
     expected == settings(new.spec()) && credentials.contains(&credential(old.spec().task()))
 }
@@ -241,6 +250,9 @@ fn must_become_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts
             slot.last()
                 .is_some_and(|it| matches!(reason_of(it), Some(("ended", _))))
         });
+
+    // `is_current` ignores the placement, but the managers may still have to replace a task with
+    // other constraints.
     let is_confirmed = !is_unfinished(old)
         && !has_given_up
         && tasks.len() as u64 >= replicas(old).unwrap_or(0).max(1)
@@ -258,6 +270,8 @@ fn must_become_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts
         let own = Vec::from_iter(own);
         own.len() <= 2 && own.last().is_none_or(has_worked)
     };
+
+    // A held spec has not run, even if the serving tasks have its template.
     let has_served = revision(old) != revision(new)
         && !is_held(old)
         && replicas(old).is_some()
@@ -273,6 +287,8 @@ fn must_become_target(old: &Service, new: &Service, facts: &Facts, hosts: &Hosts
 fn judge_same_settings(old: &Service, new: &Service, trace: &mut Trace) {
     let is_rollback =
         |service: &Service| service.update_status().state() == UpdateState::RollbackStarted;
+
+    // A rollback replaces the target, even if it returns to the same settings.
     let starts_rollback = is_rollback(new) && !is_rollback(old);
     if settings(old.spec()) == settings(new.spec())
         && !starts_rollback
@@ -295,6 +311,9 @@ fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         let spec = settings(revision.service.spec());
         spec.task == own.task && spec.endpoint == task.endpoint().spec
     };
+
+    // A task that has not started is also stopped for the reason `update` if it needs a removed
+    // secret.
     if task.status().state() == TaskState::Running
         && matches!(reason_of(task), Some(("update" | "rollback", _)))
         && facts.revisions_of(task).iter().all(is_same)

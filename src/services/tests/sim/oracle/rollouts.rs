@@ -130,7 +130,9 @@ impl Rollouts {
     }
 }
 
-/// Lists the paused updates in which every replica has come to run the new spec after all.
+/// Lists the paused updates in which every replica has come to run the new spec after all. Only a
+/// replicated service is judged, since its scale says how many tasks it needs. A task on a node
+/// that takes no tasks may be about to move, or may have exited unreported.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     for (name, service) in &facts.services {
         let tasks = Vec::from_iter(facts.tasks_of(service).filter(|task| is_wanted(task)));

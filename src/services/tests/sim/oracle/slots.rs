@@ -179,7 +179,12 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
     let served = served.count() as u64;
     let is_surplus = |it: &Revision| replicas(&it.service).is_some_and(|scale| scale <= served);
 
-    // Such a task could be replaced only on its own node, so a lost link must not restart it.
+    // A bound task could be replaced only on its own node, so a lost link must not restart it.
+    //
+    // The oracle judges only the simplest case. A later spec can free the task, by a label or a
+    // pin, so any later spec excuses the stop. So does a second volume, although the managers bind
+    // that task just the same (`volumes::tasks::binding`). In both cases `data.rs` still checks
+    // that the replacement finds its data.
     let is_bound = matches!(revisions, [only] if only.requires_data()
         && matches!(volume_mounts(task.spec(), task.slot).as_slice(), [it] if only.is_state(it)));
     // The leader may have decided just before the node changed again.

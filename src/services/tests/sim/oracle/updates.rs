@@ -92,6 +92,8 @@ impl Updates {
         let Some(update) = self.orderly(&task.service_id, facts) else {
             return;
         };
+
+        // Whatever happens to a new task, the update stays orderly.
         if facts.created(task) > update.from {
             return;
         }
@@ -294,12 +296,16 @@ impl Update {
             .healthy_at
             .map_or(Duration::ZERO, |at| ended_at - at);
 
-        // A new leader cannot count a tolerated failure from which the slot has recovered.
+        // A new leader cannot count a tolerated failure from which the slot has recovered. A slot
+        // with a bad image never recovers.
         let is_remembered = Some(ended_at) > facts.elected_at
             || BAD_IMAGES.contains(&first.spec().container().image.as_str());
         // Under a restart policy, exit code 0 may be the success of a one-off command.
         let may_have_succeeded =
             first.status().state() == TaskState::Complete && first.spec().restart.is_some();
+
+        // A restart of the Engine or host is not the task's failure. An exit at the very end of the
+        // monitor period may reach the updater after the slot has passed.
         let has_failed = process.exited_at.is_some()
             && !was_interrupted(first)
             && !may_have_succeeded
@@ -366,7 +372,8 @@ impl Update {
     }
 }
 
-/// Returns true for a rejected task that another node might have been able to prepare.
+/// Returns true for a rejected task that another node might have been able to prepare. A global
+/// task has no other node, and a mount may tie a task to its node.
 fn deserves_retry(task: &Task) -> bool {
     task.status().state() == TaskState::Rejected
         && task.slot > 0
