@@ -56,8 +56,10 @@ fn service_waits_for_a_volume_that_was_not_copied() {
     let backup = old.sh(BACK_UP);
     old.power_off();
 
-    // A new host gets `copied`, a volume `newer` that the backup does not know, and an empty
-    // `empty`. Docker runs during each copy, and so does not list the volume.
+    // Prepare three volumes on a new host: `copied` with its data, a second copy of that data under
+    // the name `newer`, which the backup does not know, and `empty` without any. An Engine finds
+    // volume directories only when it starts. This one is already running, so it does not list the
+    // two copies as volumes, and their data must be used all the same.
     let mut new = Machine::start(&lan, Setup::Pair);
     let to = new.sh(VOLUMES_DIR);
     new.sh(&format!(

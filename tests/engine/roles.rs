@@ -129,16 +129,21 @@ mod slow {
             node
         });
 
-        // An Engine leader gives a returning node its old raft ID. A rejoin discards the log, which
-        // is unsafe under that ID, so the next start must fail. Save a copy of the state, and try
-        // it twice: through the Engine, which the join flags name, and through the `swarmd` manager
-        // `second`.
+        // Stop `third`. Set aside a copy of its state and its join flags, which name the Engine,
+        // to bring it back after the failed rejoins.
         third.kill();
         let saved = clone_node(&third);
         let join_flags = std::mem::take(&mut third.flags);
+
+        // `swarm-db rejoin` discards the node's raft log, so that its next start joins the group
+        // again. An Engine leader gives a returning node its old raft ID, which is unsafe without
+        // the log, so that start must fail.
+        //
+        // The first attempt starts with the join flags. The second continues from the state that
+        // the first has left, which still has no log, and asks the `swarmd` manager `second`. It
+        // passes that address to `swarm-db rejoin` (`via`) and starts without flags, because only
+        // that command excludes the other managers that the node has saved.
         for (via, flags) in [(None, join_flags.clone()), (Some(&second), Vec::new())] {
-            // `via` is passed to `swarm-db rejoin` rather than as a flag, because only that command
-            // excludes the other managers that the node has saved.
             rejoin(&third, via);
             third.flags = flags;
             third.spawn();

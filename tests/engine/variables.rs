@@ -16,11 +16,12 @@ const DEPLOY: &str =
     "docker -H unix://$PWD/deploy.sock stack deploy --resolve-image never -c stack.yml shop";
 const WEB_CONTAINER: &str = "docker ps -q -f label=com.docker.swarm.service.name=shop_web";
 
-/// A template such as `PGPASSWORD={{secret "db"}}` puts a secret into an environment variable. A
-/// PostgreSQL login proves that the value arrives intact, and no API response or log may show it.
+/// A template such as `PGPASSWORD={{secret "db"}}` puts a secret into an environment variable.
 ///
-/// The test also covers templates for node labels, the change and rollback of such a secret, and
-/// the effect of templates on a downgrade and a revert.
+/// The test first uses such templates. PostgreSQL logins prove that the value arrives intact, also
+/// after a change of a node label, a restart of the manager, and a change and rollback of a secret.
+/// It then searches the API's responses and the logs of all those steps, and none may show a
+/// secret. Last, it checks the effect of templates on a downgrade and a revert.
 #[test]
 fn client_logs_in_with_a_password_that_no_answer_shows() {
     if !engine_available() || !postgres::available() {
@@ -54,9 +55,10 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     }
 
     // The stack file and the scripts come from tests/data/variables. The stack `shop` has the
-    // database `db` on the manager and the client `web` on the worker. A client gets both secrets
-    // in variables, logs in, and logs the key's version, its node's label `rack` and that node's
-    // address. `wait_login` waits until that is a service's newest line.
+    // database `db` on the manager and the client `web` on the worker. The database gets its
+    // password from a template too. A client gets both secrets in variables, logs in, and logs the
+    // key's version, its node's label `rack` and that node's address. `wait_login` waits until that
+    // is a service's newest line.
     let data = std::fs::canonicalize("tests/data/variables").unwrap();
     manager.sh(&format!("cp {}/* {dir}", data.display()));
     let in_dir = |script: &str| format!("cd {dir}; {script}");
@@ -106,8 +108,8 @@ fn client_logs_in_with_a_password_that_no_answer_shows() {
     manager.sh(&in_dir(DEPLOY));
     wait_login(&manager, "shop_web", "v2", "r2");
 
-    // A rollback restores the first version. Wait until the old container is gone: an earlier
-    // rollback could keep it, and it would not log in again.
+    // A rollback restores the first version. Before that, wait until the container with `v1` is
+    // gone. If it were still running, the rollback could keep it, and there would be no new login.
     worker.wait_output(&format!("docker ps -q -f id={container}"), "");
     manager.sh("docker service rollback -d shop_web");
     wait_login(&manager, "shop_web", "v1", "r2");
