@@ -124,4 +124,28 @@ mod tests {
             assert_eq!(of(&request).unwrap(), actor(user, listener, "caller"));
         }
     }
+
+    #[test]
+    fn malformed_actor_is_refused_only_from_a_client_that_may_delegate() {
+        let mut metadata = MetadataMap::new();
+        metadata.insert_bin(METADATA_ACTOR, MetadataValue::from_bytes(&[0xff]));
+        let peer = actor("peer", "control", "");
+
+        for (may_delegate, expected) in [
+            (Some(true), Err(tonic::Code::InvalidArgument)),
+            (Some(false), Ok(peer.clone())),
+            (None, Ok(Actor::default())),
+        ] {
+            let mut connection = Connection::local(CancellationToken::new());
+            connection.origin = may_delegate.map(|may_delegate| {
+                let actor = peer.clone();
+                Arc::new(Origin {
+                    actor,
+                    may_delegate,
+                })
+            });
+            let result = of_local(&connection, &metadata).map_err(|status| status.code());
+            assert_eq!(result, expected, "{may_delegate:?}");
+        }
+    }
 }

@@ -890,4 +890,127 @@ mod tests {
         call.remove("origin");
         assert_eq!(call.response.pass().await, Ok(()));
     }
+
+    #[tokio::test]
+    async fn denied_request_never_reaches_its_handler() {
+        let fixture = Fixture::new();
+        let rows = [
+            ("manager", Some(fixture.manager()), None),
+            (
+                "worker",
+                Some(fixture.worker()),
+                Some(Code::PermissionDenied),
+            ),
+            ("unknown connection", None, Some(Code::PermissionDenied)),
+        ];
+        let authorizer = Arc::new(fixture.authorizer);
+
+        for (row, connection, expected) in rows {
+            let mut request = Request::post(LIST_NODES).body(Body::empty()).unwrap();
+            if let Some(connection) = connection {
+                request.extensions_mut().insert(connection);
+            }
+
+            let mut was_handled = false;
+            let inner = tower::service_fn(|_: Request<Body>| {
+                was_handled = true;
+                ready(Ok::<_, Infallible>(Response::new(Body::empty())))
+            });
+            let authorizer = authorizer.clone();
+            let Ok(response) = Authorized { authorizer, inner }.call(request).await;
+
+            let denial = Status::from_header_map(response.headers());
+            assert_eq!(denial.map(|status| status.code()), expected, "{row}");
+            assert_eq!(was_handled, expected.is_none(), "{row}");
+        }
+    }
+
+    #[test]
+    fn removed_or_foreign_manager_cannot_forward() {
+        let fixture = Fixture::new();
+        let headers = fixture.forwarded_headers("worker", "swarm-worker");
+        for (node_id, cluster_id) in [
+            ("removed", fixture.cluster.id.as_str()),
+            ("manager", "another"),
+        ] {
+            let forwarder = fixture.connection(node_id, "swarm-manager", cluster_id);
+            let message = fixture.denial_message(SESSION, &forwarder, &headers);
+            assert!(message.contains("unauthorized forwarder"), "{message}");
+        }
+    }
+
+    // A node gives up its state when it learns of its removal, so no other error may look like one.
+    #[test]
+    fn only_a_removal_is_reported_with_the_epoch() {
+        let fixture = Fixture::new();
+        let removed = fixture.connection("removed", "swarm-manager", &fixture.cluster.id);
+        let worker = fixture.worker();
+        let authorizer = fixture.authorizer.with_epoch(7);
+
+        for (row, connection, expected) in [("removed", removed, Some(7)), ("worker", worker, None)]
+        {
+            let result = authorizer.authorize_and_audit(LIST_NODES, &connection, &HeaderMap::new());
+            let status = result.unwrap_err();
+            assert_eq!(removal_epoch(&status), expected, "{row}");
+            let names_epoch = status.metadata().contains_key(METADATA_EPOCH);
+            assert_eq!(names_epoch, expected.is_some(), "{row}");
+        }
+
+        let without_epoch = removed_error("node");
+        assert_eq!(removal_epoch(&without_epoch), Some(0));
+        let other_code = Status::unavailable(without_epoch.message());
+        assert_eq!(removal_epoch(&other_code), None);
+    }
+
+    #[test]
+    fn open_call_is_rechecked_unless_local_anonymous_or_raft() {
+        let authorizer = Arc::new(Fixture::new().authorizer.with_epoch(7));
+        let watch = roles::lookup(WATCH).unwrap();
+        let raft = roles::all()
+            .iter()
+            .find(|it| it.is_raft_transport())
+            .unwrap();
+        let manager = |node_id: &str| Caller {
+            node_id: node_id.into(),
+            role: Some(NodeRole::Manager),
+            ..Caller::default()
+        };
+        let recheck = |method: &MethodAuth, caller: Caller| {
+            authorizer.recheck_for(method, &caller).map(|check| check())
+        };
+
+        let removal = recheck(watch, manager("removed")).unwrap().unwrap_err();
+        assert_eq!(removal_epoch(&removal), Some(7));
+        let unreadable = recheck(watch, manager("unreadable")).unwrap().unwrap_err();
+        assert_eq!(unreadable.code(), Code::Unavailable);
+
+        for (row, method, caller) in [
+            (
+                "local",
+                watch,
+                Caller {
+                    local: true,
+                    ..manager("removed")
+                },
+            ),
+            ("anonymous", watch, Caller::default()),
+            ("raft", raft, manager("removed")),
+        ] {
+            assert!(recheck(method, caller).is_none(), "{row}");
+        }
+    }
+
+    #[tokio::test]
+    async fn stream_that_ends_by_itself_keeps_its_status() {
+        let mut call = OpenCall::start(SESSION).await;
+        call.remove("origin");
+
+        let mut trailers = HeaderMap::new();
+        Status::not_found("").add_header(&mut trailers).unwrap();
+        call.response
+            .sender
+            .send(Ok(Frame::trailers(trailers)))
+            .unwrap();
+        assert_eq!(receive(&mut call.response.body).await, Err(Code::NotFound));
+    }
 }

@@ -185,4 +185,28 @@ mod tests {
         headers.insert(IS_FORWARDED, HeaderValue::from_static("TRUE"));
         assert_eq!(read(&headers), None);
     }
+
+    #[test]
+    fn direct_call_of_a_manager_is_forwarded_in_its_name() {
+        let mut headers = HeaderMap::new();
+        set_origin(&mut headers, &connection(Some(Role::Manager))).unwrap();
+        let expected = Forwarded {
+            node_id: "node".into(),
+            organization: "cluster".into(),
+            units: vec!["swarm-manager".into()],
+            remote_addr: "192.0.2.7:1234".parse().ok(),
+        };
+        assert_eq!(read(&headers), Some(expected));
+
+        strip_metadata(&mut headers);
+        assert_eq!(headers, HeaderMap::new());
+    }
+
+    #[test]
+    fn subject_with_a_line_break_is_not_forwarded() {
+        let mut worker = connection(Some(Role::Worker));
+        Arc::make_mut(worker.subject.as_mut().unwrap()).node_id = "node\nother".into();
+        let error = set_origin(&mut HeaderMap::new(), &worker).unwrap_err();
+        assert_eq!(error.code(), tonic::Code::InvalidArgument);
+    }
 }
