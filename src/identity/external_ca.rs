@@ -448,6 +448,11 @@ mod tests {
                 "certificate signing request failed",
             ),
             (
+                body(r#"{"success":false,"result":{"certificate":"x"}}"#),
+                false,
+                "certificate signing request failed",
+            ),
+            (
                 body(r#"{"success":true,"result":"x"}"#),
                 false,
                 "invalid result type",

@@ -555,3 +555,147 @@ impl JoinStage {
         fail::fail_point!(&format!("join::{self:?}"));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::testutil::TestCluster;
+    use crate::identity::testutil::scripted_ca::{Script, ScriptedCa, UNLOCK_KEY, status_response};
+
+    fn token() -> JoinCredential {
+        JoinCredential::Token {
+            token: "token".into(),
+            availability: 0,
+        }
+    }
+
+    async fn join(cluster: &TestCluster, ca: &ScriptedCa) -> Result<IssuedCertificate, JoinError> {
+        obtain_certificate(&ca.address, &cluster.root, &token(), &Clock::system()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_must_be_from_the_root_and_for_the_new_key() {
+        let (cluster, foreign) = (TestCluster::new(), TestCluster::new());
+        let issued_by = |ca: &TestCluster| ca.cert_and_key("node", Role::Manager).certificate_pem;
+
+        for (certificate, expected) in [
+            (issued_by(&cluster), "does not match the node key"),
+            (issued_by(&foreign), "signed by unknown authority"),
+            (b"garbage".to_vec(), "Failed to decode certificate"),
+        ] {
+            let ca = ScriptedCa::start(Script {
+                certificate: Some(certificate),
+                ..Script::new(&cluster, Role::Manager)
+            });
+            let error = join(&cluster, &ca).await.unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn manager_goes_without_an_unlock_key_only_if_autolock_is_unsupported() {
+        let cluster = TestCluster::new();
+        let (locked, unlocked) = (Some(Kek::new(UNLOCK_KEY, 1)), Some(Kek::default()));
+
+        // `None` expects the join to fail.
+        for (row, role, unlock_key, expected) in [
+            ("manager", Role::Manager, Ok(UNLOCK_KEY), &locked),
+            ("worker", Role::Worker, Ok(UNLOCK_KEY), &unlocked),
+            (
+                "unsupported",
+                Role::Manager,
+                Err(Code::Unimplemented),
+                &unlocked,
+            ),
+            ("unavailable", Role::Manager, Err(Code::Unavailable), &None),
+        ] {
+            let ca = ScriptedCa::start(Script {
+                unlock_key,
+                ..Script::new(&cluster, role)
+            });
+            let kek = join(&cluster, &ca).await.ok().map(|issued| issued.kek);
+            assert_eq!(&kek, expected, "{row}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn member_names_its_epoch_in_every_call() {
+        let cluster = TestCluster::new();
+        let node = cluster.node("node", Role::Manager);
+        node.security.set_epoch(Some(7));
+        let ca = ScriptedCa::start(Script::new(&cluster, Role::Manager));
+
+        let credential = JoinCredential::Certificate(node.security.clone());
+        obtain_certificate(&ca.address, &cluster.root, &credential, &Clock::system())
+            .await
+            .unwrap();
+        fetch_current_root(&ca.address, &node.security)
+            .await
+            .unwrap();
+
+        let calls = ["issue", "status", "unlock key", "root"];
+        assert_eq!(ca.calls(), calls.map(|call| format!("{call} in epoch 7")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_renewal_is_not_repeated() {
+        let cluster = TestCluster::new();
+        let node = cluster.node("node", Role::Worker);
+        let ca = ScriptedCa::start(Script {
+            state: State::Failed,
+            ..Script::new(&cluster, Role::Worker)
+        });
+
+        let credential = JoinCredential::Certificate(node.security.clone());
+        let result =
+            obtain_certificate(&ca.address, &cluster.root, &credential, &Clock::system()).await;
+        assert!(matches!(result, Err(JoinError::IssuanceFailed(_))));
+        assert_eq!(ca.calls(), ["issue", "status"]);
+    }
+
+    #[test]
+    fn only_a_finished_answer_to_the_own_request_is_taken() {
+        let request = CertificateRequest {
+            managers: &Address::tcp("manager"),
+            transport: TransportSecurity::Plain,
+            credential: &token(),
+            csr: b"own".to_vec(),
+            assigned_node_id: None,
+        };
+
+        for (state, csr, certificate, expected) in [
+            (State::Issued, "own", "pem", "taken"),
+            (State::Rotate, "own", "pem", "taken"),
+            (State::Pending, "own", "pem", "pending"),
+            (State::Issued, "earlier", "pem", "pending"),
+            (State::Failed, "earlier", "pem", "pending"),
+            (State::Issued, "own", "", "error"),
+            (State::Failed, "own", "pem", "error"),
+        ] {
+            let response = status_response(state, csr.as_bytes(), certificate.as_bytes());
+            let outcome = match request.issued_certificate(response) {
+                Ok(Some(_)) => "taken",
+                Ok(None) => "pending",
+                Err(_) => "error",
+            };
+            assert_eq!(outcome, expected, "{state:?}, {csr}, {certificate:?}");
+        }
+    }
+
+    #[test]
+    fn refusal_is_permanent_and_an_outage_is_not() {
+        let call = |code| call_error(&Address::tcp("manager"), "call", Status::new(code, ""));
+        let (expected, actual) = ([0; 32], [1; 32]);
+        for (error, is_permanent) in [
+            (JoinError::Fingerprint { expected, actual }, true),
+            (JoinError::Root(RootCaError::NoRoots), true),
+            (JoinError::IssuanceFailed(String::new()), true),
+            (call(Code::InvalidArgument), true),
+            (call(Code::NotFound), true),
+            (call(Code::Unavailable), false),
+            (JoinError::NoManager, false),
+        ] {
+            assert_eq!(error.is_permanent(), is_permanent, "{error:?}");
+        }
+    }
+}

@@ -280,7 +280,8 @@ mod tests {
 
     use super::*;
     use crate::api::roles::Role;
-    use crate::identity::testutil::{TestCluster, TestNode};
+    use crate::identity::testutil::scripted_ca::{Script, ScriptedCa, UNLOCK_KEY};
+    use crate::identity::testutil::{TestCluster, TestNode, block_writes};
     use crate::identity::tls::connect::Address;
     use crate::identity::{Clock, RootCa, RootCaParts};
 
@@ -467,5 +468,66 @@ mod tests {
             let limit = Duration::from_secs(5 + 5 * (1 << (failures - 1).min(10)));
             assert!(FAILURE_BACKOFF.delay(failures) < limit.min(FAILURE_BACKOFF.max));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_for_neither_the_current_nor_the_expected_role_is_discarded() {
+        use Role::{Manager, Worker};
+        let cluster = TestCluster::new();
+
+        for (current, expected_role, issued, outcome) in [
+            (Worker, None, Manager, ["saved", "done"]),
+            (Worker, Some(Manager), Manager, ["saved", "done"]),
+            (Worker, Some(Manager), Worker, ["saved", "pending"]),
+            (Worker, Some(Worker), Manager, ["discarded", "pending"]),
+            (Manager, Some(Manager), Worker, ["discarded", "pending"]),
+        ] {
+            let node = cluster.node("node", current);
+            let key_file = node.security.key_file();
+            let stored = || std::fs::read(key_file.certificate_path()).unwrap();
+            let before = stored();
+            let ca = ScriptedCa::start(Script::new(&cluster, issued));
+            let renewer = Renewer::new(node.security.clone(), Arc::new(ca.address.clone()));
+            if let Some(role) = expected_role {
+                renewer.trigger().expect_role(role);
+            }
+
+            let progress = match renewer.renew().await {
+                Ok(()) => "done",
+                Err(RenewalError::RolePending(_)) => "pending",
+                Err(error) => panic!("{error}"),
+            };
+            let (certificate, role) = if stored() == before {
+                ("discarded", current)
+            } else {
+                ("saved", issued)
+            };
+
+            let row = format!("{current:?} expects {expected_role:?} and gets {issued:?}");
+            assert_eq!([certificate, progress], outcome, "{row}");
+            assert_eq!(node.security.current().role(), role, "{row}");
+            let unlock_key = (certificate == "saved" && role == Manager).then_some(UNLOCK_KEY);
+            assert_eq!(key_file.kek().key(), unlock_key, "{row}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_that_cannot_be_saved_is_not_used() {
+        let cluster = TestCluster::new();
+        let node = cluster.node("node", Role::Worker);
+        let ca = ScriptedCa::start(Script::new(&cluster, Role::Manager));
+        block_writes(&node.security.key_file().key_path());
+
+        let renewer = Renewer::new(node.security.clone(), Arc::new(ca.address.clone()));
+        assert!(matches!(renewer.renew().await, Err(RenewalError::Save(_))));
+        assert_eq!(node.security.current().role(), Role::Worker);
+    }
+
+    #[test]
+    fn finished_renewal_does_not_cancel_a_later_role_change() {
+        let trigger = RenewalTrigger::default();
+        trigger.expect_role(Role::Worker);
+        trigger.clear_expected_role_if(Role::Manager);
+        assert_eq!(trigger.expected_role(), Some(Role::Worker));
     }
 }

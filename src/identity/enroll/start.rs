@@ -400,6 +400,7 @@ mod tests {
     use super::*;
     use crate::identity::pki::pem;
     use crate::identity::testutil::TestCluster;
+    use crate::testutil::syncs::assert_syncs;
 
     async fn start(dir: &TempDir) -> Result<Arc<SecurityConfig>, StartError> {
         load_or_create(&StartOptions::new(dir.path())).await
@@ -668,5 +669,104 @@ mod tests {
             "four retries, 2 s apart"
         );
         assert!(!path(&empty, "swarm-root-ca.crt").exists());
+    }
+
+    #[test]
+    fn ca_key_and_root_are_durable_before_the_node_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let order = [
+            PENDING_ROOT_KEY_NAME,
+            "swarm-root-ca.crt",
+            "swarm-node.key",
+            CERTIFICATES_DIR,
+        ];
+        let options = StartOptions::new(dir.path());
+        assert_syncs(&order, || {
+            create_cluster(&options, &certificates_dir(dir.path()))
+        })
+        .unwrap();
+    }
+
+    #[tokio::test]
+    async fn new_cluster_is_locked_only_with_autolock_and_a_key() {
+        for (autolock, key, is_locked) in [
+            (true, "key", true),
+            (false, "key", false),
+            (true, "", false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let options = StartOptions {
+                autolock,
+                unlock_key: UnlockKey::from_bytes(key.as_bytes()),
+                ..StartOptions::new(dir.path())
+            };
+            load_or_create(&options).await.unwrap();
+
+            let needs_key = matches!(start(&dir).await, Err(StartError::Locked));
+            assert_eq!(needs_key, is_locked, "autolock {autolock}, key {key:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn damaged_file_is_no_reason_for_a_new_identity() {
+        let cluster = TestCluster::new();
+        for (name, expected) in [
+            ("swarm-node.key", "invalid node key"),
+            ("swarm-node.crt", "does not match the node key"),
+            ("swarm-root-ca.crt", "invalid root certificates"),
+            (ROOT_KEY_NAME, "malformed private key"),
+        ] {
+            let node = cluster.node("node", Role::Manager);
+            fs::write(path(&node.dir, name), "garbage").unwrap();
+            let paths = files(node.dir.path());
+            let contents = || Vec::from_iter(paths.iter().map(|path| fs::read(path).unwrap()));
+            let before = contents();
+
+            let error = start(&node.dir).await.unwrap_err().to_string();
+            assert!(error.contains(expected), "{name}: {error}");
+            assert_eq!(contents(), before, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn damaged_or_foreign_pending_ca_key_is_ignored() {
+        let (cluster, foreign) = (TestCluster::new(), TestCluster::new());
+        let node = cluster.node("node", Role::Manager);
+        let dek = node.security.key_file().ensure_dek().unwrap();
+        let other_dek = Dek::generate().unwrap();
+
+        for (row, root, dek, can_sign) in [
+            ("intact", &cluster.root, &dek, true),
+            ("other data key", &cluster.root, &other_dek, false),
+            ("other root", &foreign.root, &dek, false),
+        ] {
+            save_pending_ca_key(&certificates_dir(node.dir.path()), root, dek).unwrap();
+            let security = start(&node.dir).await.unwrap();
+            assert_eq!(security.current().root().can_sign(), can_sign, "{row}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stored_root_is_used_unless_the_token_names_another() {
+        let (stored, other) = (TestCluster::new().root, TestCluster::new().root);
+        let token = |root: &RootCa| JoinToken::generate(root.digest(), false).unwrap();
+
+        // The manager is unreachable, so the join fails at the first stage that it does not skip.
+        for (row, token, expected) in [
+            ("same root", Some(token(&stored)), JoinStage::Certificate),
+            ("no token", None, JoinStage::Certificate),
+            ("other root", Some(token(&other)), JoinStage::Ca),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            tls::save_root(&certificates_dir(dir.path()), stored.roots_pem()).unwrap();
+            let options = StartOptions {
+                join_addr: Some("127.0.0.1:1".into()),
+                join_token: token.map(|token| token.as_str().to_owned()),
+                ..StartOptions::new(dir.path())
+            };
+            let error = load_or_create(&options).await.unwrap_err();
+            let is_expected = matches!(error, StartError::Join { stage, .. } if stage == expected);
+            assert!(is_expected, "{row}: {error}");
+        }
     }
 }

@@ -294,6 +294,7 @@ mod tests {
     use super::*;
     use crate::identity::pki::pem;
     use crate::identity::testutil::{openssl, openssl_ok};
+    use crate::testutil::child::rerun_test;
 
     fn key() -> PrivateKey {
         PrivateKey::generate().unwrap()
@@ -531,5 +532,77 @@ mod tests {
             !text.contains("needle") && !text.contains("noodle"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn protect_new_encrypts_only_a_plaintext_key() {
+        let plain = pem_of(&key());
+        let passphrases = with_passphrases("new", "old");
+        let stored = passphrases.protect_new(&plain).unwrap();
+        assert_eq!(passphrases.protection(&stored), Ok(Protection::Current));
+        assert!(is_encrypted(&stored) && !is_encrypted(&plain));
+
+        let encrypted = with_passphrases("old", "").protect(&plain).unwrap();
+        for (row, current, key) in [
+            ("no current passphrase", "", plain.as_slice()),
+            ("encrypted", "new", encrypted.as_slice()),
+            ("no key", "new", b"".as_slice()),
+        ] {
+            let stored = with_passphrases(current, "old").protect_new(key).unwrap();
+            assert_eq!(stored.as_slice(), key, "{row}");
+        }
+    }
+
+    #[test]
+    fn damaged_key_is_not_blamed_on_the_passphrase() {
+        let stored = with_passphrases("right", "")
+            .protect(&pem_of(&key()))
+            .unwrap();
+        assert_eq!(
+            with_passphrases("wrong", "").open(&stored),
+            Err(CaKeyError::Locked)
+        );
+
+        let damaged = String::from_utf8_lossy(&stored).replace("-CBC,", "-CBC ");
+        let opened = with_passphrases("right", "").open(damaged.as_bytes());
+        assert_eq!(opened, Err(CaKeyError::Key(KeyError::Malformed)));
+    }
+
+    #[test]
+    fn passphrase_comes_from_either_a_variable_or_a_file() {
+        // Changing the environment would affect the other tests, so a child process reads it.
+        if std::env::var_os("TEST_BOTH").is_none() {
+            let dir = tempfile::tempdir().unwrap();
+            let (file, blank) = (dir.path().join("file"), dir.path().join("blank"));
+            fs::write(&file, "in file\r\n").unwrap();
+            fs::write(&blank, "\n").unwrap();
+
+            let mut child = rerun_test();
+            child.envs([
+                ("TEST_BOTH", "x"),
+                (CURRENT_VAR, "in variable"),
+                (PREVIOUS_VAR, ""),
+            ]);
+            child
+                .env("TEST_BOTH_FILE", &file)
+                .env("TEST_BLANK_FILE", &blank);
+            child.env(format!("{PREVIOUS_VAR}{FILE_SUFFIX}"), &file);
+            let output = child.output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            return;
+        }
+
+        let loaded = CaPassphrases::from_env().unwrap().loaded.load_full();
+        assert_eq!(loaded.current.as_deref().unwrap(), b"in variable");
+        assert_eq!(loaded.previous.as_deref().unwrap(), b"in file");
+
+        assert_eq!(
+            Source::from_env("TEST_BLANK").unwrap().read().unwrap(),
+            None
+        );
+        assert!(matches!(
+            Source::from_env("TEST_BOTH"),
+            Err(PassphraseError::BothSet(_))
+        ));
     }
 }

@@ -435,4 +435,24 @@ mod tests {
         let opened = open(&unknown.encode_to_vec(), Some(&key()));
         assert!(matches!(opened, Err(RecordError::UnknownAlgorithm(_))));
     }
+
+    #[test]
+    fn each_record_has_a_new_nonce() {
+        let [first, second] = [(); 2].map(|()| seal(b"swarm", Some(&key())).unwrap());
+        assert_ne!(first, second);
+    }
+
+    #[test]
+    fn rotation_is_due_while_requested_or_unfinished() {
+        let requested = DekHeaders {
+            pending: None,
+            ..rotating_deks()
+        };
+        let unfinished = DekHeaders {
+            needs_rotation: false,
+            ..rotating_deks()
+        };
+        assert!(requested.rotation_due());
+        assert!(unfinished.rotation_due());
+    }
 }

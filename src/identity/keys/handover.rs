@@ -109,6 +109,8 @@ fn unlock_key(kek: &Kek) -> Option<UnlockKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::identity::Clock;
+    use crate::identity::testutil::TestCluster;
 
     #[test]
     fn rotation_holds_both_keys_and_demotion_none() {
@@ -119,5 +121,34 @@ mod tests {
         assert_eq!(handover.keys(), keys);
         handover.rewrap_all(&new, &Kek::default());
         assert!(handover.keys().is_empty());
+    }
+
+    #[test]
+    fn successor_inherits_the_key_of_the_key_file() {
+        let cluster = TestCluster::new();
+        let node = cluster.node_with(&cluster.cert_and_sec1_key(), Clock::system());
+        let key_file = node.security.key_file();
+        let keys = [(); 2].map(|()| UnlockKey::generate().unwrap());
+        let [new, old] = &keys;
+        key_file.follow_kek(Kek::new(old.as_bytes(), 1)).unwrap();
+
+        let handover = Arc::new(KeyHandover::new(None, |_| Ok(())));
+        handover.follow(key_file);
+        assert_eq!(handover.keys(), keys[1..]);
+
+        key_file.follow_kek(Kek::new(new.as_bytes(), 2)).unwrap();
+        let successor = KeyHandover::new(handover.memory.lock().take(), |_| Ok(()));
+        assert_eq!(successor.keys(), keys);
+    }
+
+    #[test]
+    fn memory_is_kept_only_once_a_key_has_been_deposited() {
+        let without_key = KeyHandover::new(None, |_| Ok(()));
+        without_key.hold(&[]);
+        assert!(without_key.memory.lock().is_none());
+
+        let refused = KeyHandover::new(None, |_| Err(io::ErrorKind::BrokenPipe.into()));
+        refused.hold(&[UnlockKey::generate().unwrap()]);
+        assert!(refused.memory.lock().is_none());
     }
 }

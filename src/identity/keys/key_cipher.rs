@@ -230,3 +230,70 @@ pub(crate) mod testutil {
         info.encrypted_data.to_vec()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PASSWORD: &[u8] = b"password";
+
+    #[test]
+    fn costly_key_derivation_is_refused() {
+        let (salt, iv) = ([0; PBKDF2_SALT_BYTES], [0; IV_BYTES]);
+        let too_many_rounds = Kdf::Pbkdf2(Pbkdf2Params {
+            salt: &salt,
+            iteration_count: PBKDF2_ROUNDS_MAX + 1,
+            key_length: None,
+            prf: Pbkdf2Prf::HmacWithSha1,
+        });
+        let scrypt = Kdf::Scrypt(pbes2::ScryptParams {
+            salt: &salt,
+            cost_parameter: 2,
+            block_size: 1,
+            parallelization: 1,
+            key_length: None,
+        });
+
+        for (kdf, expected) in [
+            (too_many_rounds, "too many PBKDF2 rounds"),
+            (scrypt, "only PBKDF2 supported"),
+        ] {
+            let encryption = pbes2::EncryptionScheme::Aes256Cbc { iv: &iv };
+            let info = EncryptedPrivateKeyInfo {
+                encryption_algorithm: EncryptionScheme::Pbes2(pbes2::Parameters {
+                    kdf,
+                    encryption,
+                }),
+                encrypted_data: &[0; 16],
+            };
+            let block = Block::new(ENCRYPTED_LABEL, info.to_der().unwrap());
+            let expected = KeyError::Unsupported(expected.into());
+            assert_eq!(decrypt(&block, Some(PASSWORD)), Err(expected));
+        }
+    }
+
+    #[test]
+    fn damaged_legacy_header_is_not_taken_for_a_wrong_password() {
+        for (info, expected) in [
+            ("AES-256-CBC", KeyError::Malformed),
+            ("AES-256-CBC,not hex", KeyError::Malformed),
+            ("AES-256-CBC,0011", KeyError::Malformed),
+            ("AES-256-CBC,0011223344556677", KeyError::Malformed),
+            (
+                "RC2-CBC,0011223344556677",
+                KeyError::Unsupported("cipher RC2-CBC".into()),
+            ),
+        ] {
+            let mut block = Block::new(KeyForm::Sec1.label(), [0; 16]);
+            block.headers.push((DEK_INFO.into(), info.into()));
+            assert_eq!(decrypt(&block, Some(PASSWORD)), Err(expected), "{info}");
+        }
+    }
+
+    #[test]
+    fn each_encryption_has_a_new_iv() {
+        let key = PrivateKey::generate().unwrap().to_traditional().unwrap();
+        let [first, second] = [(); 2].map(|()| encrypt(&key, PASSWORD).unwrap().der);
+        assert_ne!(first, second);
+    }
+}

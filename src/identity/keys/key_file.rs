@@ -676,7 +676,7 @@ mod tests {
 
     use super::*;
     use crate::api::roles::Role;
-    use crate::identity::testutil::{TestCluster, openssl_ok};
+    use crate::identity::testutil::{TestCluster, block_writes, damaged, openssl_ok};
 
     struct Fixture {
         dir: TempDir,
@@ -1022,5 +1022,257 @@ mod tests {
         assert_eq!(with_unlock_key.kek().key(), None);
         let change = with_unlock_key.follow_kek(Kek::new(b"given", 4)).unwrap();
         assert_eq!(change, KekChange::Locked);
+    }
+
+    fn deks(current: u8, pending: Option<u8>) -> DekHeaders {
+        let dek = |byte| Dek::from_bytes(&[byte; 32]);
+        DekHeaders {
+            current: Some(dek(current)),
+            pending: pending.map(dek),
+            needs_rotation: false,
+        }
+    }
+
+    #[test]
+    fn key_file_is_handed_out_only_with_the_keys_in_use() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let (pair, other) = (fixture.new_cert_and_key(), fixture.new_cert_and_key());
+        write(&file, &pair, None);
+        let set_deks = |headers: &mut DekHeaders| {
+            *headers = deks(1, Some(2));
+            Ok(())
+        };
+        file.update_deks(set_deks).unwrap();
+        let intact = file.with_verified_key(|key| key.key_pem.to_vec()).unwrap();
+        assert_eq!(intact, fs::read(file.key_path()).unwrap());
+
+        for (row, key, stored, expected) in [
+            (
+                "other key",
+                &other.key,
+                deks(1, Some(2)),
+                "private key in use",
+            ),
+            (
+                "damaged key",
+                &damaged(&pair.key),
+                deks(1, Some(2)),
+                "invalid private key",
+            ),
+            (
+                "other current DEK",
+                &pair.key,
+                deks(3, Some(2)),
+                "data keys in use",
+            ),
+            (
+                "lost pending DEK",
+                &pair.key,
+                deks(1, None),
+                "data keys in use",
+            ),
+        ] {
+            file.write_key(key.to_block(), &stored, &Kek::default())
+                .unwrap();
+            let error = file.with_verified_key(|_| ()).unwrap_err().to_string();
+            assert!(error.contains(expected), "{row}: {error}");
+        }
+    }
+
+    #[test]
+    fn failed_write_keeps_the_keys_in_memory() {
+        let fixture = Fixture::new();
+        let kek = Kek::new(b"old", 1);
+        let file = fixture.file(kek.clone());
+        file.set_initial_dek(Dek::from_bytes(&[1; 32]));
+        write(&file, &fixture.cluster.cert_and_sec1_key(), None);
+        block_writes(&file.key_path());
+
+        let changes: [(&str, &dyn Fn() -> bool); 3] = [
+            ("new KEK", &|| file.follow_kek(Kek::new(b"new", 2)).is_ok()),
+            ("new DEK", &|| file.begin().is_ok()),
+            ("demotion", &|| file.clear_manager_keys().is_ok()),
+        ];
+        for (row, succeeds) in changes {
+            assert!(!succeeds(), "{row}");
+            assert_eq!(file.kek(), kek, "{row}");
+            assert_eq!(file.deks(), deks(1, None), "{row}");
+        }
+    }
+
+    #[test]
+    fn write_applies_a_kek_of_the_same_or_no_version() {
+        let fixture = Fixture::new();
+        let pair = fixture.cluster.cert_and_sec1_key();
+        for new in [Kek::new(b"new", 9), Kek::default()] {
+            let file = fixture.file(Kek::new(b"old", 9));
+            write(&file, &pair, Some(new.clone()));
+            assert_eq!(file.kek(), new);
+        }
+    }
+
+    #[test]
+    fn only_a_dek_that_was_stored_in_plaintext_is_marked_for_rotation() {
+        let fixture = Fixture::new();
+        let pair = fixture.cluster.cert_and_sec1_key();
+        for (row, old, new, has_dek, needs_rotation) in [
+            ("locked", "", "new", true, true),
+            ("locked without a DEK", "", "new", false, false),
+            ("still unlocked", "", "", true, false),
+            ("KEK replaced", "old", "new", true, false),
+        ] {
+            let file = fixture.file(Kek::new(old.as_bytes(), 1));
+            if has_dek {
+                file.set_initial_dek(Dek::generate().unwrap());
+            }
+            write(&file, &pair, Some(Kek::new(new.as_bytes(), 2)));
+            assert_eq!(file.deks().needs_rotation, needs_rotation, "{row}");
+        }
+    }
+
+    #[test]
+    fn both_deks_are_on_disk_throughout_a_rotation() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        write(&file, &fixture.new_cert_and_key(), None);
+        let old = file.ensure_dek().unwrap();
+        let stored = || {
+            let reopened = fixture.file(Kek::default());
+            reopened.read().unwrap();
+            reopened.deks()
+        };
+
+        file.request_rotation().unwrap();
+        assert!(stored().needs_rotation);
+
+        // The ring lists the key for new data first.
+        let ring = file.begin().unwrap();
+        let new = stored().pending.unwrap();
+        assert_eq!(stored().current.as_ref(), Some(&old));
+        assert_eq!(*ring.to_bytes(), [new.as_bytes(), old.as_bytes()].concat());
+
+        file.finish().unwrap();
+        assert_eq!(*stored().ring().unwrap().to_bytes(), new.as_bytes());
+        assert!(!stored().rotation_due());
+    }
+
+    #[test]
+    fn peek_finds_the_matching_certificate_and_changes_no_file() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let (old, new) = (fixture.new_cert_and_key(), fixture.new_cert_and_key());
+        write(&file, &old, None);
+
+        fs::write(
+            fixture.certificates().join(PENDING_CERT_NAME),
+            &new.certificate_pem,
+        )
+        .unwrap();
+        assert_eq!(file.peek().unwrap(), old);
+
+        fs::write(file.key_path(), new.key.to_block().encode().as_bytes()).unwrap();
+        assert_eq!(file.peek().unwrap(), new);
+        assert_eq!(
+            fixture.file_names(),
+            [PENDING_CERT_NAME, CERT_NAME, KEY_NAME]
+        );
+    }
+
+    #[test]
+    fn damaged_dek_header_is_not_taken_for_a_lock_or_a_missing_dek() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        let pair = fixture.new_cert_and_key();
+        write(&file, &pair, None);
+
+        let mut block = pair.key.to_block();
+        block.headers.push(("raft-dek".into(), "***".into()));
+        fs::write(file.key_path(), block.encode().as_bytes()).unwrap();
+        assert!(matches!(file.read(), Err(KeyFileError::Headers(_))));
+    }
+
+    #[test]
+    fn locked_sec1_key_keeps_its_encryption_headers() {
+        let fixture = Fixture::new();
+        let pair = fixture.cluster.cert_and_sec1_key();
+        let file = fixture.file(Kek::new(b"kek", 1));
+        write(&file, &pair, None);
+
+        file.ensure_dek().unwrap();
+        assert_eq!(fixture.file(file.kek()).read().unwrap(), pair);
+    }
+
+    #[test]
+    fn unlock_key_must_open_both_the_private_key_and_the_deks() {
+        let key = PrivateKey::generate().unwrap().to_traditional().unwrap();
+        let keys = [b"one", b"two"].map(|key| UnlockKey::from_bytes(key).unwrap());
+
+        // The passwords of the private key and of the DEKs. An empty one means no encryption.
+        for (of_key, of_deks, expected) in [
+            ("", "", Ok("")),
+            ("two", "two", Ok("two")),
+            ("", "two", Ok("two")),
+            ("two", "", Err(NoMatchingKey)),
+            ("two", "other", Err(NoMatchingKey)),
+            ("other", "two", Err(NoMatchingKey)),
+        ] {
+            let block = match of_key {
+                "" => key.to_block(),
+                password => key_cipher::encrypt(&key, password.as_bytes()).unwrap(),
+            };
+            let kek = |password: &str| Kek::new(password.as_bytes(), 5);
+            let content = encode_with_headers(block, &deks(1, None), &kek(of_deks)).unwrap();
+
+            let found = ParsedKeyFile::parse(content.as_bytes())
+                .unwrap()
+                .find_kek(&keys);
+            assert_eq!(found, expected.map(kek), "{of_key:?}, {of_deks:?}");
+        }
+    }
+
+    #[test]
+    fn debug_output_hides_the_kek_and_the_deks() {
+        let file = KeyFile::new(Path::new(""), Kek::new(&[201; 32], 1));
+        file.set_initial_dek(Dek::from_bytes(&[202; 32]));
+        let text = format!("{file:?}");
+        assert!(!text.contains("201") && !text.contains("202"), "{text}");
+    }
+
+    #[test]
+    fn damaged_content_of_a_pem_block_is_refused() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        write(&file, &fixture.new_cert_and_key(), None);
+        let damage = |path, label| fs::write(path, Block::new(label, [0]).encode().as_bytes());
+
+        damage(file.certificate_path(), pem::CERTIFICATE).unwrap();
+        assert!(matches!(file.read(), Err(KeyFileError::Mismatch(_))));
+
+        damage(file.key_path(), "PRIVATE KEY").unwrap();
+        assert!(matches!(file.read(), Err(KeyFileError::Key { .. })));
+    }
+
+    #[test]
+    fn writes_are_blocked_while_the_keys_are_lent() {
+        let fixture = Fixture::new();
+        let file = fixture.file(Kek::default());
+        write(&file, &fixture.new_cert_and_key(), None);
+
+        assert!(file.with_lock(|_| file.state.is_locked()));
+        assert!(file.with_verified_key(|_| file.state.is_locked()).unwrap());
+    }
+
+    #[test]
+    fn verified_key_says_whether_the_file_is_locked() {
+        let fixture = Fixture::new();
+        for (kek, is_locked) in [(Kek::default(), false), (Kek::new(b"kek", 1), true)] {
+            let file = fixture.file(kek);
+            write(&file, &fixture.cluster.cert_and_sec1_key(), None);
+            assert_eq!(
+                file.with_verified_key(|key| key.is_locked).unwrap(),
+                is_locked
+            );
+        }
     }
 }

@@ -125,3 +125,70 @@ impl NodeKey {
         Ok(self.deks.ring()?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::Dek;
+    use crate::identity::testutil::damaged;
+
+    fn manager_key(private_key: PrivateKey) -> NodeKey {
+        NodeKey {
+            kek: Kek::default(),
+            deks: DekHeaders {
+                current: Some(Dek::generate().unwrap()),
+                ..DekHeaders::default()
+            },
+            private_key: Some(private_key),
+        }
+    }
+
+    fn parse(content: &str, keys: &[UnlockKey]) -> anyhow::Result<NodeKey> {
+        NodeKey::parse(content.as_bytes(), "file", "then", keys)
+    }
+
+    #[test]
+    fn encoded_key_opens_only_with_its_unlock_key() {
+        let key = manager_key(PrivateKey::generate().unwrap().to_traditional().unwrap());
+        let keys = [(); 2].map(|()| UnlockKey::generate().unwrap());
+        let content = key.encode(&Kek::new(keys[1].as_bytes(), 1)).unwrap();
+        assert!(content.contains("Proc-Type: 4,ENCRYPTED"));
+
+        let opened = parse(&content, &keys).unwrap();
+        assert_eq!(opened.deks, key.deks);
+        assert_eq!(opened.private_key, key.private_key);
+
+        for (keys, expected) in [(&keys[..0], "is missing"), (&keys[..1], "is wrong")] {
+            let error = parse(&content, keys).err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn damaged_private_key_is_replaced_and_the_data_keys_are_kept() {
+        let key = manager_key(damaged(&PrivateKey::generate().unwrap()));
+        let opened = parse(&key.encode(&key.kek).unwrap(), &[]).unwrap();
+        assert_eq!(opened.private_key, None);
+
+        let replaced = parse(&opened.encode(&key.kek).unwrap(), &[]).unwrap();
+        assert!(replaced.private_key.is_some());
+        assert_eq!(replaced.deks, key.deks);
+    }
+
+    #[test]
+    fn file_without_a_readable_data_key_gives_no_ring() {
+        let key = manager_key(PrivateKey::generate().unwrap());
+        let intact = key.encode(&key.kek).unwrap();
+        assert!(parse(&intact, &[]).unwrap().ring().is_ok());
+
+        for (from, to, expected) in [
+            ("BEGIN", "BEGAN", "is not a node key"),
+            ("raft-dek: ", "raft-dek: *", "is not base64"),
+            ("raft-dek: ", "other: ", "not a manager"),
+        ] {
+            let ring = parse(&intact.replace(from, to), &[]).and_then(|key| key.ring());
+            let error = ring.err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -106,4 +106,27 @@ mod tests {
         live.clear_manager_keys().unwrap();
         assert!(opens("three") && !opens(""));
     }
+
+    #[test]
+    fn unreadable_copy_does_not_stop_the_rotation_of_the_others() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let pair = TestCluster::new().cert_and_sec1_key();
+        let kek = |key: &str| Kek::new(key.as_bytes(), 1);
+
+        // Columns: the KEK of a copy before and after the rotation from "old" to "new".
+        let rows = [("old", "new"), ("other", "other"), ("old", "new")];
+        let copies = rows.map(|(before, after)| {
+            let live = KeyFile::new(&dir.certificates(), kek(before));
+            live.write(&pair.certificate_pem, &pair.key, None).unwrap();
+            let copy = quarantine::create(&dir, quarantine::Scope::Node).unwrap();
+            KeyFile::new(&copy.join("certificates"), kek(after))
+        });
+
+        let root = dir.quarantine();
+        QuarantinedKeys { root }.rewrap_all(&kek("old"), &kek("new"));
+        for copy in copies {
+            assert_eq!(copy.read().unwrap(), pair);
+        }
+    }
 }

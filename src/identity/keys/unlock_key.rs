@@ -142,4 +142,10 @@ mod tests {
         let mixed = format!("{text}garbage");
         assert_eq!(UnlockKey::parse_all(&mixed), Err(UnlockKeyError::Malformed));
     }
+
+    #[test]
+    fn fingerprint_is_the_start_of_what_sha256sum_prints() {
+        let key = UnlockKey::parse("SWMKEY-1-AAEC").unwrap();
+        assert_eq!(key.fingerprint(), "1d2ea5df");
+    }
 }

@@ -6,3 +6,5 @@ pub mod issue;
 pub mod pem;
 pub mod private_key;
 pub(crate) mod root_ca;
+#[cfg(test)]
+mod tests;

@@ -249,6 +249,7 @@ mod tests {
             "garbage",
             "-----BEGIN X-----",
             "-----BEGIN X\n-----END X-----\n",
+            "-----BEGIN X-----\n-----END Y-----\n",
         ] {
             assert!(
                 normalize_bundle(input_without_blocks.as_bytes()).is_empty(),

@@ -600,4 +600,53 @@ mod tests {
         let pbes2 = key_cipher::testutil::pbes2(b"swarm", KEK.as_bytes(), &salt, &iv);
         assert_eq!(HEXLOWER.encode(&pbes2), "a2621fd21aa78f02d54d374000c8aec0");
     }
+
+    #[test]
+    fn incomplete_or_unknown_key_is_rejected() {
+        let sec1 = PrivateKey::generate().unwrap().to_traditional().unwrap();
+        let intact = || EcPrivateKey::from_der(sec1.der()).unwrap();
+        let no_public_key = KeyError::Unsupported("missing public key".into());
+        for (row, key, expected) in [
+            (
+                "version",
+                EcPrivateKey {
+                    version: 2,
+                    ..intact()
+                },
+                KeyError::Malformed,
+            ),
+            (
+                "curve",
+                EcPrivateKey {
+                    curve: None,
+                    ..intact()
+                },
+                KeyError::Malformed,
+            ),
+            (
+                "public key",
+                EcPrivateKey {
+                    public_key: None,
+                    ..intact()
+                },
+                no_public_key,
+            ),
+        ] {
+            assert_eq!(
+                PrivateKey::from_der(&key.to_der().unwrap()),
+                Err(expected),
+                "{row}"
+            );
+        }
+
+        let dsa = AlgorithmIdentifierRef {
+            oid: rfc5912::ID_DSA,
+            parameters: None,
+        };
+        let der = PrivateKeyInfo::new(dsa, sec1.der()).to_der().unwrap();
+        assert!(matches!(
+            PrivateKey::from_der(&der),
+            Err(KeyError::Unsupported(_))
+        ));
+    }
 }

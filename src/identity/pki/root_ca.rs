@@ -585,11 +585,13 @@ mod tests {
         block.label = "CERTIFICATE".into();
         let bad_label = block.encode();
         block.label = "CERTIFICATE REQUEST".into();
+        let trailer = pem::Block::new(&block.label, [&block.der[..], &[0]].concat()).encode();
         *block.der.last_mut().unwrap() ^= 1;
         let bad_signature = block.encode();
         for bad in [
             b"random garbage",
             bad_label.as_bytes(),
+            trailer.as_bytes(),
             bad_signature.as_bytes(),
         ] {
             let error = root.issue(bad, names(Role::Worker), now()).unwrap_err();

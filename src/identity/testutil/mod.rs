@@ -1,6 +1,7 @@
 //! Test credentials: a throwaway root CA and nodes with certificates from it.
 
 pub(crate) mod authority;
+pub(super) mod scripted_ca;
 
 use std::path::Path;
 use std::process::Command;
@@ -13,10 +14,12 @@ use super::enroll::start::certificates_dir;
 use super::keys::key_file::{CertAndKey, Kek, KeyFile};
 use super::pki::cert::Expiry;
 use super::pki::issue::NodeNames;
+use super::pki::private_key::PrivateKey;
 use super::pki::root_ca::RootCa;
 use super::tls::{self, SecurityConfig};
 use crate::api::ids::new_id;
 use crate::api::roles::Role;
+use crate::storage::dir::files::TEMP_PREFIX;
 
 /// A cluster that consists of a root CA and an ID.
 pub(crate) struct TestCluster {
@@ -47,6 +50,13 @@ impl TestCluster {
     /// Issues a certificate and key.
     pub(crate) fn cert_and_key(&self, node_id: &str, role: Role) -> CertAndKey {
         self.cert_and_key_in_organization(node_id, role, &self.id)
+    }
+
+    /// Issues a manager's certificate with a SEC1 key, which is much faster to encrypt than PKCS#8.
+    pub(super) fn cert_and_sec1_key(&self) -> CertAndKey {
+        let mut pair = self.cert_and_key("node", Role::Manager);
+        pair.key = pair.key.to_traditional().unwrap();
+        pair
     }
 
     /// Issues a certificate and key with `organization` in place of this cluster's ID.
@@ -86,6 +96,21 @@ impl TestCluster {
             dir,
         }
     }
+}
+
+/// Returns a P-256 key with a flipped bit in its private half. It still matches its certificate.
+pub(super) fn damaged(key: &PrivateKey) -> PrivateKey {
+    /// An offset within the private half, in both PKCS#8 and SEC1.
+    const OFFSET: usize = 37;
+    let mut der = key.der().to_vec();
+    der[OFFSET] ^= 1;
+    PrivateKey::from_der(&der).unwrap()
+}
+
+/// Makes every replacement of a file fail, even for root, by occupying its temporary name.
+pub(super) fn block_writes(path: &Path) {
+    let name = format!("{TEMP_PREFIX}{}", path.file_name().unwrap().display());
+    std::fs::create_dir(path.with_file_name(name)).unwrap();
 }
 
 /// Runs the `openssl` tool in a directory; returns its output and whether it succeeded.

@@ -639,4 +639,21 @@ mod tests {
         drop(listener);
         assert!(!is_host_silent(&address, DIAL_TIMEOUT).await);
     }
+
+    // A manager that is merely locked must be taken neither for lost nor for another cluster's.
+    #[tokio::test]
+    async fn alert_of_a_manager_that_is_not_serving_is_recognized() {
+        use tokio::io::AsyncWriteExt as _;
+
+        for reason in [NotServing::Locked, NotServing::DiskFull] {
+            let (client, mut server) = tokio::io::duplex(4096);
+            server.write_all(&reason.alert()).await.unwrap();
+            let transport = TransportSecurity::unverified(&Clock::system()).unwrap();
+            let failure = wrap_tls(client, transport).await.err().unwrap();
+
+            let error = ConnectError::new(&Address::tcp("manager"), &failure);
+            assert_eq!(error.not_serving(), Some(reason));
+            assert!(!error.is_refused() && !error.is_untrusted(), "{error:?}");
+        }
+    }
 }
