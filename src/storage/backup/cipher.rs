@@ -292,4 +292,34 @@ mod tests {
             PassphraseError::Long
         );
     }
+
+    /// The operator must not be sent to look for another passphrase.
+    #[test]
+    fn unknown_algorithm_or_invalid_salt_is_corruption() {
+        let passphrase = Passphrase::new(b"correct horse").unwrap();
+        let params = Cipher::create(&passphrase).unwrap().params;
+
+        for (algorithm, salt) in [
+            ("rot13", &*params.salt),
+            (ALGORITHM, "00"),
+            (ALGORITHM, "?"),
+        ] {
+            let other = CipherParams {
+                algorithm: algorithm.to_owned(),
+                salt: salt.to_owned(),
+                ..params.clone()
+            };
+            let opened = Cipher::open(Path::new("b"), &other, &passphrase);
+            assert!(
+                matches!(opened, Err(BackupError::Corrupt { .. })),
+                "{other:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn passphrase_is_never_printed() {
+        let passphrase = Passphrase::new(b"correct horse").unwrap();
+        assert_eq!(format!("{passphrase:?}"), "Passphrase(..)");
+    }
 }

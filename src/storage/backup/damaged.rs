@@ -336,4 +336,17 @@ mod tests {
         expected[4096..8192].fill(0);
         assert!(content == expected);
     }
+
+    #[test]
+    fn error_that_can_be_fixed_is_not_taken_for_a_loss() {
+        for (errno, is_loss) in [
+            (libc::ENOENT, true),
+            (libc::EIO, true),
+            (libc::EACCES, false),
+        ] {
+            let result = Err::<(), _>(io::Error::from_raw_os_error(errno));
+            let outcome = unless_damaged(result, Path::new("file"));
+            assert_eq!(matches!(outcome, Ok(None)), is_loss, "{errno}");
+        }
+    }
 }

@@ -111,3 +111,22 @@ impl BackupError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_error_is_told_apart_by_its_remedy() {
+        for (errno, is_damage, is_disk_full) in [
+            (libc::EIO, true, false),
+            (libc::ENOSPC, false, true),
+            (libc::EACCES, false, false),
+        ] {
+            let cause = io::Error::from_raw_os_error(errno);
+            let error = BackupError::io("read", Path::new("file"))(cause);
+            assert_eq!(error.is_damage(), is_damage, "{error}");
+            assert_eq!(error.is_disk_full(), is_disk_full, "{error}");
+        }
+    }
+}

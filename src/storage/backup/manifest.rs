@@ -451,10 +451,44 @@ mod tests {
             "raft/log/x",
             "LOCK",
             "raft/db/./x",
+            "state.json.old",
+            &format!("raft/db/{}", "x".repeat(PATH_BYTES_MAX)),
         ] {
             let text = encode(&header(), None, &manifest(path), None).unwrap();
             let opened = parse(&text).unwrap().open(Path::new("b"), None);
             assert!(opened.is_err(), "{path}");
+        }
+    }
+
+    #[test]
+    fn path_may_be_listed_only_once() {
+        let mut manifest = manifest("state.json");
+        check_paths(&manifest).unwrap();
+
+        manifest.files.push(manifest.files[0].clone());
+        check_paths(&manifest).unwrap_err();
+    }
+
+    #[test]
+    fn sealed_manifest_cannot_be_overridden_or_dropped() {
+        let passphrase = Passphrase::new(b"correct horse").unwrap();
+        let cipher = Cipher::create(&passphrase).unwrap();
+        let text = encode(&header(), None, &manifest("state.json"), Some(&cipher)).unwrap();
+
+        type Forgery = fn(&mut ManifestFile);
+        let forgeries: [(&str, Forgery); 4] = [
+            ("a plain one beside it", |file| {
+                file.manifest = Some(manifest("node.json"))
+            }),
+            ("no parameters", |file| file.sealing = None),
+            ("no manifest", |file| file.sealed = None),
+            ("invalid base64", |file| file.sealed = Some("!".into())),
+        ];
+        for (case, forge) in forgeries {
+            let mut file = parse(&text).unwrap();
+            forge(&mut file);
+            let opened = file.open(Path::new("b"), Some(&passphrase));
+            assert!(matches!(opened, Err(BackupError::Corrupt { .. })), "{case}");
         }
     }
 }

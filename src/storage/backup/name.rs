@@ -95,6 +95,7 @@ mod tests {
             "backup-abc123",
             "backup-abc123-20231114T221320-123.tmp",
             "backup-abc123-20231114T221320-1234",
+            "backup-abc123-20231114T221320-12",
             "backup--20231114T221320-123",
             "backup-a/c-20231114T221320-123",
             "my-backup-abc123-20231114T221320-123",

@@ -473,7 +473,7 @@ fn open_checkpoint(database: &Path, ring: &DekRing) -> Result<Arc<Db>, BackupErr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::testutil::{TestStore, ring};
+    use crate::storage::testutil::{FullDisk, TestStore, ring};
 
     #[test]
     fn checkpoint_that_lacks_a_write_is_not_backed_up() {
@@ -487,5 +487,131 @@ mod tests {
             matches!(error, BackupError::Db(DbError::LostWrites(_))),
             "{error}"
         );
+    }
+
+    #[test]
+    fn backup_takes_no_name_that_is_in_use() {
+        let temp = tempfile::tempdir().unwrap();
+        let [partial, taken, file] = ["partial", "taken", "file"].map(|it| temp.path().join(it));
+        fs::create_dir(&partial).unwrap();
+        fs::create_dir(&taken).unwrap();
+        fs::write(&file, "mine").unwrap();
+
+        for result in [
+            finalize(temp.path(), &partial, &taken),
+            prepare_directory(&file),
+        ] {
+            assert!(
+                matches!(result, Err(BackupError::InvalidBackupDir { .. })),
+                "{result:?}"
+            );
+        }
+        assert!(partial.exists());
+    }
+
+    #[test]
+    fn small_files_exclude_links_and_temporary_files_and_are_bounded() {
+        let temp = tempfile::tempdir().unwrap();
+        let certificates = temp.path().join("certificates");
+        fs::create_dir(&certificates).unwrap();
+        for path in [
+            paths::KEY,
+            paths::SETTINGS,
+            "certificates/.tmp-key",
+            "foreign",
+        ] {
+            fs::write(temp.path().join(path), "content").unwrap();
+        }
+        std::os::unix::fs::symlink("../foreign", certificates.join("link")).unwrap();
+
+        let found = read_small_files(temp.path()).unwrap();
+        let found = Vec::from_iter(found.iter().map(|file| file.path.as_str()));
+        assert_eq!(found, [paths::KEY, paths::SETTINGS]);
+
+        // An excess fails the backup, which must not silently lack a file.
+        let error = || read_small_files(temp.path()).err().unwrap().to_string();
+        let settings = fs::File::create(temp.path().join(paths::SETTINGS)).unwrap();
+        settings.set_len(SMALL_FILE_BYTES_MAX + 1).unwrap();
+        assert!(error().contains("file is too large"), "{}", error());
+
+        for number in 0..SMALL_FILES_MAX {
+            fs::write(certificates.join(number.to_string()), "").unwrap();
+        }
+        assert!(error().contains("too many files"), "{}", error());
+    }
+
+    #[test]
+    fn backup_to_another_disk_fails_if_that_of_the_manager_is_full() {
+        let store = TestStore::on_tmpfs();
+        let temp = tempfile::tempdir().unwrap();
+        let directory = temp.path();
+        let dir = StateDir::open(directory.join("state")).unwrap();
+        let _full = FullDisk::at(dir.path());
+
+        for (live_state_dir, is_refused) in [(None, false), (Some(dir.path()), true)] {
+            let plan = Plan {
+                directory,
+                passphrase: None,
+                live_state_dir,
+                allowance: Allowance::Privileged,
+            };
+            let before = require_space(&plan, directory, 1);
+            assert_eq!(before.is_err_and(|error| error.is_disk_full()), is_refused);
+
+            // The disk may also fill up while the files are written.
+            let mut writer = Writer {
+                root: directory,
+                cipher: None,
+                live_state_dir,
+                files: Vec::new(),
+            };
+            let mut observe = |_| std::ops::ControlFlow::Continue(());
+            let mut meter = ProgressMeter::new(&mut observe, Step::Writing, 1);
+            let name = is_refused.to_string();
+            let during = writer.add(&name, FILE_MODE, Content::Bytes(b"x"), &mut meter);
+            assert_eq!(during.is_err_and(|error| error.is_disk_full()), is_refused);
+        }
+
+        // Removing older backups would not help, so none is asked for.
+        let missing = missing_space(store.db(), &dir, directory, None, Allowance::Privileged);
+        assert!(missing.unwrap_err().is_disk_full());
+    }
+
+    #[test]
+    fn backup_on_the_disk_of_the_manager_leaves_it_a_reserve() {
+        let temp = tempfile::tempdir().unwrap();
+        let directory = temp.path();
+        let plan = Plan {
+            directory,
+            passphrase: None,
+            live_state_dir: Some(directory),
+            allowance: Allowance::Privileged,
+        };
+        require_space(&plan, directory, 1).unwrap();
+
+        // The free space changes while tests run, so compare only what the error asks for.
+        let error = require_space(&plan, directory, 1 << 60).unwrap_err();
+        let needed_mib = ((1_u64 << 60) + RESERVE_BYTES) >> 20;
+        assert!(
+            error.to_string().contains(&needed_mib.to_string()),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn manifest_tells_whether_the_ca_key_needs_a_passphrase() {
+        use prost::Message as _;
+        let store = TestStore::on_tmpfs();
+        let db = store.db();
+        let key = crate::storage::tables::keys::row(Table::Cluster, "");
+
+        for (pem, is_encrypted) in [("EC PRIVATE KEY", false), ("Proc-Type: 4,ENCRYPTED", true)] {
+            let mut cluster = crate::api::types::Cluster::default();
+            cluster.root_ca.get_or_insert_default().ca_key = pem.into();
+            let mut changes = db.changes();
+            rows::put(&mut changes, &key, 1, &cluster.encode_to_vec()).unwrap();
+            changes.commit().unwrap();
+            assert_eq!(is_ca_key_encrypted(&db).unwrap(), is_encrypted, "{pem}");
+        }
     }
 }

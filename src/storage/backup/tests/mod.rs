@@ -1,5 +1,7 @@
 //! Tests of backup, restore and retention.
 
+mod without_database;
+
 use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -321,6 +323,25 @@ fn wal_with_data_in_an_earlier_backup_is_needed() {
     assert!(wal.is_needed());
 }
 
+#[test]
+fn only_empty_files_and_auxiliary_files_of_rocksdb_may_be_lost() {
+    for (path, bytes, is_needed) in [
+        ("raft/db/1/000021.log", 0, false),
+        ("raft/db/1/LOCK", 1, false),
+        ("raft/db/1/LOG.old.1", 1, false),
+        ("raft/db/1/OPTIONS-000007", 1, false),
+        ("certificates/LOG", 1, true),
+    ] {
+        let entry = FileEntry {
+            path: path.into(),
+            bytes,
+            sha256: String::new(),
+            mode: 0o600,
+        };
+        assert_eq!(entry.is_needed(), is_needed, "{path}");
+    }
+}
+
 #[tokio::test]
 async fn backup_round_trips() {
     let temp = tempfile::tempdir().unwrap();
@@ -371,6 +392,11 @@ async fn backup_round_trips() {
         assert_eq!(hard_state.commit, applied_index);
         assert_eq!(stores.log.last_compacted().index, applied_index);
         assert!(stores.log.marker(RESTORED_MARKER).unwrap().is_some());
+        assert_eq!(
+            stores.log.identity().unwrap().raft_id,
+            source_info().raft_id
+        );
+        assert_eq!(stores.log.epoch().unwrap().id, source_info().epoch);
         let restored_store = crate::storage::Store::open(stores.db.clone()).unwrap();
         assert_eq!(restored_store.len(Table::Node), 20);
         let node = restored_store.view(|tx| tx.get::<Node>("id7")).unwrap();
@@ -920,6 +946,11 @@ async fn restore_refuses_a_database_at_another_index_or_of_a_newer_rocksdb() {
     create_nodes(&store, 0, 1).await;
     let mut backup = back_up(&store, &temp.path().join("backups"), None).unwrap();
     let target = temp.path().join("state");
+
+    backup.manifest.applied_term += 1;
+    let error = restore(&backup, &target, &ring(), &mut ignore_progress()).unwrap_err();
+    assert!(error.to_string().contains("ends at entry"), "{error}");
+    backup.manifest.applied_term -= 1;
 
     backup.header.applied += 1;
     let error = restore(&backup, &target, &ring(), &mut ignore_progress()).unwrap_err();
