@@ -222,3 +222,71 @@ fn execute(call: Call, file: &mut Option<File>) -> io::Result<Vec<u8>> {
     }
     Ok(bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+    use crate::storage::failure::FailureKind;
+    use crate::testutil::syncs::assert_syncs;
+
+    #[test]
+    fn helper_writes_private_files_durably_and_creates_none_twice() {
+        let temp = tempfile::TempDir::with_suffix("-share").unwrap();
+        let path = |name: &str| temp.path().join(name).into_os_string();
+        let content = || ByteBuf::from(*b"content");
+        let mut file = None;
+        let mut call = |call| execute(call, &mut file);
+
+        // Write a file in each of the three ways.
+        call(Call::Create(path("created"), 0o600)).unwrap();
+        call(Call::Write(content())).unwrap();
+        assert_syncs(&["created"], || call(Call::SyncData)).unwrap();
+        assert_syncs(&["created"], || call(Call::SyncAndEvict)).unwrap();
+        let write = Call::WriteSynced(path("written"), content(), 0o600);
+        assert_syncs(&["written"], || call(write)).unwrap();
+        let replace = Call::Replace(path("replaced"), content(), 0o600);
+        assert_syncs(&[".tmp-replaced", "-share"], || call(replace)).unwrap();
+
+        // The next user of this helper cannot reach the previous one's file.
+        call(Call::Close).unwrap();
+        call(Call::Write(content())).unwrap_err();
+
+        for name in ["created", "written", "replaced"] {
+            call(Call::Create(path(name), 0o600)).unwrap_err();
+            call(Call::Open(path(name))).unwrap();
+            assert_eq!(call(Call::Read(100)).unwrap(), b"content", "{name}");
+            let mode = fs::metadata(path(name)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{name}");
+        }
+    }
+
+    /// A backup that seems damaged no longer counts for retention, and is salvaged with losses.
+    #[test]
+    fn failed_helper_is_not_taken_for_a_damaged_file() {
+        let (socket, other_end) = UnixStream::pair().unwrap();
+        let process = Process {
+            child: Command::new("true").spawn().unwrap(),
+            socket: BufReader::new(socket),
+            _parent: mpsc::channel().0,
+        };
+        let mut helper = Helper {
+            process: Some(process),
+        };
+
+        // The helper reports a missing file, and then ends.
+        send(&other_end, &Reply::Err(libc::ENOENT)).unwrap();
+        other_end.shutdown(std::net::Shutdown::Write).unwrap();
+
+        for (case, kind) in [
+            ("its own report", FailureKind::Corruption),
+            ("no reply", FailureKind::Inaccessible),
+            ("after its end", FailureKind::Inaccessible),
+        ] {
+            let error = helper.call(&Call::Read(1)).unwrap_err();
+            assert_eq!(FailureKind::of_io(&error), kind, "{case}");
+        }
+    }
+}

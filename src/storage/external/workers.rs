@@ -340,4 +340,54 @@ mod tests {
         sleep(HANG_TIMEOUT).await;
         workers.check(Job::Backup, share).unwrap_err();
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn job_runs_once_per_directory_and_workers_are_limited() {
+        let workers = Workers::new();
+        let is_busy = |job, directory: &str| {
+            let registered = workers.register(job, Path::new(directory));
+            matches!(registered, Err(WorkerError::Busy))
+        };
+        let register = |number: usize| workers.register(Job::Backup, number.to_string().as_ref());
+
+        let first = register(0).unwrap();
+        assert!(is_busy(Job::Backup, "0"));
+        assert!(!is_busy(Job::Scrub, "0"));
+
+        let _others = Vec::from_iter((1..WORKERS_MAX).map(|number| register(number).unwrap()));
+        assert!(is_busy(Job::Scrub, "0"));
+        drop(first);
+        assert!(!is_busy(Job::Backup, "0"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stop_waits_longer_for_a_worker_in_the_state_directory() {
+        let workers = Workers::new();
+        let share = Path::new("/share");
+        let worker = workers.register(Job::Backup, share).unwrap();
+
+        worker.enter_state_dir();
+        let start = Instant::now();
+        workers.drain().await;
+        assert!(start.elapsed() >= STALL_TIMEOUT);
+
+        // Work on the checkpoint may take long without a step.
+        sleep(HANG_TIMEOUT).await;
+        workers.check(Job::Backup, share).unwrap();
+        worker.enter(share);
+        workers.check(Job::Backup, share).unwrap_err();
+    }
+
+    /// The caller must learn that the work may still take effect.
+    #[tokio::test(start_paused = true)]
+    async fn hung_access_times_out() {
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let work = move |_: &Path| released.recv().map_err(io::Error::other);
+
+        let error = Workers::new()
+            .access(Path::new("/share"), work)
+            .await
+            .unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
 }
