@@ -689,3 +689,133 @@ fn keep_manager_role(store: &Store, node_id: &str, report: &mut Report) -> Resul
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{Resource, Service};
+    use crate::storage::By;
+    use crate::storage::tests::support::{annotations, ids, service};
+    use crate::storage::testutil::{TestStore, ring};
+
+    #[test]
+    fn inconsistent_rows_cost_no_intact_object() {
+        let [source, target] = [(); 2].map(|()| TestStore::without_proposer());
+        let db = source.db();
+        let mut changes = db.changes();
+        let mut put = |table, id: &str, index, payload: Vec<u8>| {
+            rows::put(&mut changes, &keys::row(table, id), index, &payload).unwrap();
+        };
+
+        // A deleted service has returned, and has the name of a newer one.
+        put(Table::Service, "a", 1, service("a", "web").encode_to_vec());
+        put(Table::Service, "b", 2, service("b", "WEB").encode_to_vec());
+        // The store rejects the second of two services that have one ID.
+        put(Table::Service, "c", 3, service("c", "db").encode_to_vec());
+        put(
+            Table::Service,
+            "d",
+            3,
+            service("c", "cache").encode_to_vec(),
+        );
+        // A resource has lost its extension.
+        let resource = Resource {
+            id: "r".into(),
+            kind: "lost".into(),
+            annotations: annotations("r"),
+            ..Resource::default()
+        };
+        put(Table::Resource, "r", 4, resource.encode_to_vec());
+        changes.commit().unwrap();
+
+        for table in [Table::Service, Table::Resource] {
+            copy_table(&db.view(), table, &target).unwrap();
+        }
+        assert_eq!(ids::<Service>(&target, By::All), ["b", "c"]);
+        assert_eq!(ids::<Resource>(&target, By::All), ["r"]);
+
+        // The operator learns of the discarded write, and of each other kind of loss.
+        let mut report = Report::default();
+        report_lost_writes(&target, target.applied(), true, &mut report).unwrap();
+        keep_manager_role(&target, "node", &mut report).unwrap();
+        let report = report.to_string();
+        for loss in [
+            "only in the raft log",
+            "depend on lost objects",
+            "this node's record",
+        ] {
+            assert!(report.contains(loss), "{report}");
+        }
+    }
+
+    #[test]
+    fn without_a_log_all_rows_of_an_incomplete_database_are_loaded_and_doubted() {
+        let source = TestStore::without_proposer();
+        let old_db = source.db();
+        let mut changes = old_db.changes();
+        // The first row alone fills a batch.
+        for (id, bytes) in [("a", BATCH_BYTES), ("b", 0)] {
+            let extension = Extension {
+                id: id.into(),
+                annotations: annotations(id),
+                description: "x".repeat(bytes),
+                ..Extension::default()
+            };
+            let key = keys::row(Table::Extension, id);
+            rows::put(&mut changes, &key, 1, &extension.encode_to_vec()).unwrap();
+        }
+        changes.commit().unwrap();
+
+        let temp = tempfile::tempdir().unwrap();
+        let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default());
+        let db = Arc::new(db.unwrap());
+        let mut report = Report::default();
+        let applied = LogPosition::default();
+        load_database(
+            &old_db,
+            Condition::Incomplete,
+            applied,
+            None,
+            &db,
+            &mut report,
+        )
+        .unwrap();
+
+        assert_eq!(Contents::read(&db).unwrap().counts.total(), 2);
+        let doubt = "2 extension objects may be outdated";
+        assert!(report.to_string().contains(doubt), "{report}");
+    }
+
+    #[test]
+    fn log_is_cut_only_after_the_corruption_and_in_its_queue() {
+        let names = [
+            (1, "raftlog"),
+            (2, "raftlog"),
+            (3, "raftlog"),
+            (3, "rewrite"),
+        ];
+        for (offset, remaining) in [(4, Some(4)), (0, None)] {
+            let temp = tempfile::tempdir().unwrap();
+            let files =
+                names.map(|(number, queue)| temp.path().join(format!("{number:016}.{queue}")));
+            for file in &files {
+                fs::write(file, [1; 10]).unwrap();
+            }
+            let corruption = Corruption {
+                location: scan::Location {
+                    file: files[1].clone(),
+                    offset,
+                },
+                reason: "a bad bit".into(),
+            };
+
+            truncate_files(temp.path(), &corruption).unwrap();
+            let lengths = files.map(|file| Some(file.metadata().ok()?.len()));
+            assert_eq!(
+                lengths,
+                [Some(10), remaining, None, Some(10)],
+                "at {offset}"
+            );
+        }
+    }
+}

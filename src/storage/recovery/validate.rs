@@ -279,6 +279,13 @@ mod tests {
                 expected: 3
             }
         ));
+        assert_eq!(
+            error_after(|disk| disk.last.term = 4),
+            ValidationError::TermLost {
+                term: 3,
+                expected: 4
+            }
+        );
         assert!(matches!(
             error_after(|disk| disk.watermark = Err("gone".into())),
             ValidationError::NoWatermark(_)

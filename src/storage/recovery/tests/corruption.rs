@@ -41,6 +41,13 @@ fn corrupt_unapplied_last_entry_is_rejected() {
     let location = scan::locate(stores.log.dir(), 9).unwrap();
     drop(stores);
     flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
+
+    let dir = StateDir::open_shared(temp.path()).unwrap();
+    let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
+    let predicted = stores.status.as_ref().unwrap_err().to_string();
+    assert!(predicted.contains("entry 9 cannot be read"), "{predicted}");
+    drop((stores, dir));
+
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("entry 9 cannot be read"), "{error}");
 }
@@ -77,6 +84,26 @@ fn corrupt_applied_entry_at_the_watermark_is_tolerated() {
     assert_eq!((stores.applied.index, stores.log.first_index()), (6, 7));
     let findings = scan::verify_all(stores.log.dir(), |_| {}).unwrap();
     assert_eq!(findings.corruptions, []);
+}
+
+/// The entries may be the last copy of the writes that the database has lost.
+#[test]
+fn corrupt_log_is_kept_if_the_database_is_corrupt_too() {
+    let temp = TempDir::new().unwrap();
+    let mut stores = create_member(temp.path(), 6);
+    // This marker would also have the old files removed.
+    stores.log.set_marker(RESEALED_MARKER, Some("")).unwrap();
+    stores.db.flush().unwrap();
+    let mut tables = stores.db.table_files().unwrap().into_iter();
+    let rows = tables.find(|it| it.family == ColumnFamily::Obj).unwrap();
+    let location = scan::locate(stores.log.dir(), 3).unwrap();
+    drop(stores);
+    flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
+    flip_bits(&rows.path, 10, 1);
+
+    let stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.log.entries(1, 2, 0).unwrap(), [entry(1)]);
+    assert!(stores.log.marker(RESEALED_MARKER).unwrap().is_some());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod corruption;
 mod database;
+mod inspection;
 mod power;
 mod salvaging;
 
@@ -14,9 +15,10 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
+use crate::storage::crypto::seal::Dek;
 use crate::storage::db::ColumnFamily;
 use crate::storage::log::{Identity, LogPosition};
-use crate::storage::testutil::ring;
+use crate::storage::testutil::{FullDisk, ring};
 
 fn identity() -> Identity {
     Identity {
@@ -377,6 +379,114 @@ fn data_of_another_cluster_or_format_is_rejected() {
             "{error}"
         );
     }
+}
+
+/// The remedy for corruption replaces the data, so no other failure may be taken for it.
+#[test]
+fn only_damage_counts_as_corruption() {
+    let refused = |rejection| OpenError::Refused {
+        dir: "raft".into(),
+        rejection,
+    };
+    let newer = ValidationError::UnsupportedVersion {
+        found: 2,
+        supported: 1,
+    };
+    let of_store = |error| OpenError::Snapshot(SnapshotError::Store(error));
+
+    for (error, is_corruption) in [
+        (refused(ValidationError::NoIdentity), true),
+        (refused(newer), false),
+        (OpenError::Snapshot(SnapshotError::Full), false),
+        (OpenError::Snapshot(SnapshotError::Interrupted), false),
+        (of_store(StoreError::corrupt("a row".to_owned())), true),
+        (
+            of_store(StoreError::inaccessible("a row".to_owned())),
+            false,
+        ),
+        (of_store(StoreError::InvalidFindBy), false),
+    ] {
+        assert_eq!(error.is_corruption(), is_corruption, "{error}");
+    }
+}
+
+/// Otherwise the node would start as a new member, and overwrite what is left.
+#[test]
+fn any_trace_of_a_member_prevents_a_first_start() {
+    let template = TempDir::new().unwrap();
+    let mut stores = create_member(template.path(), 1);
+    stores.log.update_watermark().unwrap();
+    drop(stores);
+
+    for (lost, expected) in [
+        (&["FORMAT", "MARK", "log"][..], "FORMAT is missing"),
+        (&["FORMAT", "MARK", "db"], "FORMAT is missing"),
+        (&["MARK", "log"], "no member identity"),
+        (&["MARK", "db/ACTIVE"], "ACTIVE is missing"),
+    ] {
+        let copy = TempDir::new().unwrap();
+        copy_dir(template.path(), copy.path());
+        for name in lost {
+            let path = copy.path().join("raft").join(name);
+            fs::remove_file(&path)
+                .or_else(|_| fs::remove_dir_all(&path))
+                .unwrap();
+        }
+
+        let error = open(copy.path(), &options()).err().unwrap().to_string();
+        assert!(error.contains(expected), "without {lost:?}: {error}");
+    }
+}
+
+#[test]
+fn watermark_that_cannot_be_reached_is_not_corruption() {
+    let temp = TempDir::new().unwrap();
+    drop(create_member(temp.path(), 1));
+    let dir = StateDir::open(temp.path()).unwrap();
+    let open_log = || open_log(&dir, &ring(), &options(), LogPosition::default());
+
+    // The validation refuses a lost watermark later.
+    fs::remove_file(dir.raft_watermark()).unwrap();
+    open_log().unwrap().1.unwrap_err();
+
+    fs::create_dir(dir.raft_watermark()).unwrap();
+    assert!(!open_log().err().unwrap().is_corruption());
+}
+
+/// The marker has a later start remove the files that a previous data key can decrypt.
+#[test]
+fn resealed_log_stays_marked_while_the_disk_is_full_or_a_previous_key_is_in_use() {
+    let temp = TempDir::new().unwrap();
+    let path = temp.path().join("state");
+    let RaftStores { mut log, .. } = create_member(&path, 1);
+    log.set_marker(RESEALED_MARKER, Some("")).unwrap();
+    let dir = StateDir::open_shared(&path).unwrap();
+    let rewrite = |log, ring: &DekRing| rewrite_log_files(&dir, log, ring, &options()).unwrap();
+    let is_marked = |log: &RaftLog| log.marker(RESEALED_MARKER).unwrap().is_some();
+
+    let full = FullDisk::at(&path);
+    log = rewrite(log, &ring());
+    assert!(is_marked(&log));
+    drop(full);
+
+    let rotating = DekRing::new(ring().current().clone(), vec![Dek::generate().unwrap()]);
+    log = rewrite(log, &rotating);
+    assert!(is_marked(&log));
+
+    assert!(!is_marked(&rewrite(log, &ring())));
+}
+
+#[test]
+fn watermark_alone_reveals_a_lost_log() {
+    let temp = TempDir::new().unwrap();
+    let mut stores = create_member(temp.path(), 0);
+    append(&mut stores, 1);
+    stores.log.update_watermark().unwrap();
+    drop(stores);
+    fs::remove_dir_all(temp.path().join("raft/log")).unwrap();
+
+    let error = open(temp.path(), &options()).err().unwrap().to_string();
+    assert!(error.contains("no member identity"), "{error}");
 }
 
 #[test]

@@ -9,9 +9,14 @@ use super::*;
 use crate::api::admin::Epoch;
 use crate::api::types::{Annotations, Cluster, Config, ConfigSpec, Node, NodeRole};
 use crate::storage::inspect::Inspection;
-use crate::storage::recovery::salvage::SalvageError;
+use crate::storage::log::RESTORED_MARKER;
+use crate::storage::recovery::salvage::{Contents, SalvageError};
 use crate::storage::store::proposal;
+use crate::storage::tests::support::{annotations, node};
 use crate::storage::{Action, By, CommittedEntry, Payload, Store, Table};
+
+const OWN_RAFT_ID: u64 = 12;
+const OWN_EPOCH: u64 = 5;
 
 /// The data of each config, by ID.
 type Configs = BTreeMap<String, Vec<u8>>;
@@ -50,7 +55,39 @@ impl Member {
         Ok(Member { store, log })
     }
 
+    /// Creates a manager with three entries: the cluster, its own node, and the config `a`. It has
+    /// another raft ID and epoch than a salvage would assume, and its node is a worker.
+    fn create(path: &Path) -> Member {
+        let mut member = Member::start(path).unwrap();
+        let identity = Identity {
+            raft_id: OWN_RAFT_ID,
+            ..identity()
+        };
+        let log = &mut member.log;
+        log.claim(identity, &HardState::default(), &[]).unwrap();
+        log.set_epoch(&Epoch::new(OWN_EPOCH)).unwrap();
+
+        let cluster = Cluster {
+            id: "cluster".into(),
+            ..Default::default()
+        };
+        member.write(Action::Create, Table::Cluster, cluster.encode_to_vec());
+        member.write(
+            Action::Create,
+            Table::Node,
+            node("node", "host").encode_to_vec(),
+        );
+        member.config(Action::Create, "a");
+        member
+    }
+
     fn write(&mut self, action: Action, table: Table, object: Vec<u8>) {
+        let index = self.append(action, table, object);
+        replay(&self.log, &self.store, index).unwrap();
+    }
+
+    /// Commits an entry without applying it, and returns its index.
+    fn append(&mut self, action: Action, table: Table, object: Vec<u8>) -> u64 {
         let index = self.log.last_index() + 1;
         let data = proposal::encode(0, 0, [(action, table, &Bytes::from(object))].into_iter());
         let entry = Entry {
@@ -63,7 +100,20 @@ impl Member {
             ..HardState::default()
         };
         self.log.append(&[entry], Some(&state)).unwrap();
-        replay(&self.log, &self.store, index).unwrap();
+        index
+    }
+
+    /// Commits the creation of a config without applying it.
+    fn append_config(&mut self, id: &str) -> u64 {
+        let config = Config {
+            id: id.to_owned(),
+            spec: Some(ConfigSpec {
+                annotations: annotations(id),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        self.append(Action::Create, Table::Config, config.encode_to_vec())
     }
 
     /// Writes a config whose name is its ID up to a dot. The data differs each time.
@@ -180,6 +230,12 @@ fn serves(path: &Path, expected: &Configs, case: &str) -> bool {
 }
 
 fn salvaged(path: &Path) -> Result<(Configs, String), SalvageError> {
+    let (_temp, member, report) = salvage_and_start(path)?;
+    Ok((member.configs().unwrap(), report))
+}
+
+/// Returns the directory of the salvaged data, the manager that starts from it, and the report.
+fn salvage_and_start(path: &Path) -> Result<(TempDir, Member, String), SalvageError> {
     let temp = TempDir::new().unwrap();
     let source = StateDir::open_shared(path).unwrap();
     let target = StateDir::open(temp.path()).unwrap();
@@ -194,10 +250,8 @@ fn salvaged(path: &Path) -> Result<(Configs, String), SalvageError> {
     assert!(files_below(path) == before, "the original has changed");
     let report = report?.to_string();
     drop(target);
-    Ok((
-        Member::start(temp.path()).unwrap().configs().unwrap(),
-        report,
-    ))
+    let member = Member::start(temp.path()).unwrap();
+    Ok((temp, member, report))
 }
 
 fn check_each_file(runs: u32, damage: Damage) {
@@ -285,6 +339,144 @@ fn salvage_writes_the_watermark() {
     let member = Member::start(result.path()).unwrap();
     assert_ne!(watermark.last.index, 0);
     assert_eq!(watermark.last.index, member.log.last_index());
+}
+
+#[test]
+fn log_that_was_never_compacted_replaces_a_lost_database() {
+    let temp = TempDir::new().unwrap();
+    let expected = Member::create(temp.path()).configs().unwrap();
+    fs::remove_dir_all(temp.path().join("raft/db")).unwrap();
+
+    let (_dir, member, report) = salvage_and_start(temp.path()).unwrap();
+    assert!(member.configs().unwrap() == expected);
+    assert!(report.contains("Nothing is known to be lost"), "{report}");
+
+    // The result is the same member, but can only start a new epoch.
+    assert_eq!(member.log.identity().unwrap().raft_id, OWN_RAFT_ID);
+    assert_eq!(member.log.epoch().unwrap().id, OWN_EPOCH);
+    assert!(member.log.marker(RESTORED_MARKER).unwrap().is_some());
+
+    // A demotion would stop the only manager.
+    let node = member.store.view(|view| view.get::<Node>("node"));
+    let node = node.unwrap().unwrap();
+    assert_eq!(node.role(), NodeRole::Manager);
+    assert_eq!(node.spec().desired_role(), NodeRole::Manager);
+}
+
+#[test]
+fn log_is_replayed_up_to_its_damage_and_the_rest_is_reported() {
+    // The offsets are those of a batch's header, which hides all later batches, and of its entry.
+    for offset in [3, 30] {
+        let temp = TempDir::new().unwrap();
+        let mut member = Member::create(temp.path());
+        let [_, damaged, _] = ["b", "c", "d"].map(|id| member.append_config(id));
+        member.log.close().unwrap();
+        let location = scan::locate(member.log.dir(), damaged).unwrap();
+        drop(member);
+        flip_bits(&location.file, location.offset as usize + offset, 1);
+
+        let (configs, report) = salvaged(temp.path()).unwrap();
+        assert!(configs.keys().eq(["a", "b"]), "{offset}: {report}");
+        let loss = "Lost: the writes in log entries 5 to 6";
+        assert!(report.contains(loss), "{offset}: {report}");
+    }
+}
+
+#[test]
+fn gap_between_the_database_and_the_log_is_reported() {
+    let template = TempDir::new().unwrap();
+    let mut member = Member::create(template.path());
+    member.store.flush().unwrap();
+    for id in ["b", "c"] {
+        member.append_config(id);
+    }
+    member.log.update_watermark().unwrap();
+
+    // The database ends at entry 3.
+    for (compacted, expected, finding) in [
+        (4, &["a", "c"][..], "entries 4 to 4 may be lost"),
+        (5, &["a"], "Lost: the writes in log entries 4 to 5"),
+    ] {
+        member.log.compact(compacted).unwrap();
+        let copy = TempDir::new().unwrap();
+        copy_dir(template.path(), copy.path());
+
+        let (configs, report) = salvaged(copy.path()).unwrap();
+        assert!(configs.keys().eq(expected), "{report}");
+        assert!(report.contains(finding), "{report}");
+    }
+}
+
+#[test]
+fn entry_that_the_store_had_discarded_is_not_redone() {
+    let temp = TempDir::new().unwrap();
+    let mut member = Member::create(temp.path());
+    member.log.compact(3).unwrap();
+    member.config(Action::Create, "a.same-name");
+    member.append_config("b");
+    member.log.close().unwrap();
+    drop(member);
+
+    // With a damaged WAL, the salvage redoes all entries of the log.
+    for (file, content) in data_files(temp.path()) {
+        if file.extension() == Some("log".as_ref()) {
+            fs::write(file, [&content[..], b"not a record"].concat()).unwrap();
+        }
+    }
+
+    let (configs, report) = salvaged(temp.path()).unwrap();
+    assert!(configs.keys().eq(["a", "b"]), "{report}");
+    assert!(
+        report.contains("1 config objects may be outdated"),
+        "{report}"
+    );
+}
+
+/// A snapshot has replaced the database, and the log's entries after it were never committed.
+#[test]
+fn log_of_another_history_is_not_replayed() {
+    let temp = TempDir::new().unwrap();
+    let mut member = Member::create(temp.path());
+    member.append_config("uncommitted");
+    let db = member.store.db();
+    let mut changes = db.changes();
+    let snapshot = LogPosition { index: 3, term: 2 };
+    changes.put_record(meta::APPLIED, &snapshot).unwrap();
+    changes.commit_synced().unwrap();
+    drop((db, member));
+
+    let (configs, report) = salvaged(temp.path()).unwrap();
+    assert!(configs.keys().eq(["a"]), "{report}");
+}
+
+#[test]
+fn salvage_of_a_backup_doubts_a_database_that_is_behind_the_manifest() {
+    let temp = TempDir::new().unwrap();
+    let db = Member::create(temp.path()).store.db();
+    let mut expected = Contents {
+        applied: db.applied().unwrap(),
+        counts: db.record(meta::COUNTS).unwrap().unwrap(),
+    };
+    drop(db);
+    expected.applied.index += 1;
+    *expected.counts.of_mut(Table::Config) += 1;
+
+    let source = StateDir::open_shared(temp.path()).unwrap();
+    let behind = [
+        "Lost: 1 of 2 config objects",
+        "1 config objects may be outdated",
+    ];
+    for (manifest, findings) in [
+        (None, &["Nothing is known to be lost"][..]),
+        (Some(expected), &behind),
+    ] {
+        let result = TempDir::new().unwrap();
+        let target = StateDir::open(result.path()).unwrap();
+        let member = (identity(), Epoch::new(1));
+        let report = salvage::salvage_backup(&source, &target, &ring(), member, manifest);
+        let report = report.unwrap().to_string();
+        assert!(findings.iter().all(|it| report.contains(it)), "{report}");
+    }
 }
 
 #[test]
