@@ -399,3 +399,137 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
             (DiskEncoding::Clear, _) => size_of::<i32>(),
         }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::{Extension, Resource};
+    use crate::storage::db::meta;
+    use crate::storage::tests::support::{annotations, create, service, task};
+    use crate::storage::testutil::TestStore;
+
+    /// Creates the service `s`, its task `t` and the resource `r`.
+    async fn create_store() -> TestStore {
+        let store = TestStore::on_tmpfs();
+        create(&store, service("s", "web")).await;
+        create(&store, task("t", "s", 1)).await;
+        let extension = Extension {
+            id: "e".into(),
+            annotations: annotations("kind"),
+            ..Extension::default()
+        };
+        create(&store, extension).await;
+        let resource = Resource {
+            id: "r".into(),
+            kind: "kind".into(),
+            annotations: annotations("name"),
+            ..Resource::default()
+        };
+        create(&store, resource).await;
+        store
+    }
+
+    /// Returns the first key of a table in `family` that `is_wanted`.
+    fn find_key(
+        store: &Store,
+        family: ColumnFamily,
+        table: Table,
+        is_wanted: fn(&[u8]) -> bool,
+    ) -> Vec<u8> {
+        let view = store.db().view();
+        let mut entries = view.rows_with_prefix(family, &[table as u8]);
+        loop {
+            let (key, _) = entries.next_row().unwrap().unwrap();
+            if is_wanted(key) {
+                return key.to_vec();
+            }
+        }
+    }
+
+    /// Returns the faults that are found while `key` has this value, or is deleted.
+    fn faults_with(store: &Store, family: ColumnFamily, key: &[u8], value: Option<&str>) -> String {
+        let db = store.db();
+        let set = |value: Option<&[u8]>| {
+            let mut changes = db.changes();
+            match value {
+                Some(value) => changes.put(family, key, value),
+                None => changes.delete(family, key),
+            }
+            changes.commit().unwrap();
+        };
+
+        let original = db.get(family, key).unwrap();
+        set(value.map(str::as_bytes));
+        let report = check_store(store).unwrap();
+        set(original.as_deref());
+        Vec::from_iter(report.faults.iter().map(Fault::to_string)).join("; ")
+    }
+
+    #[tokio::test]
+    async fn each_damaged_entry_is_reported_with_its_object() {
+        use ColumnFamily::{Idx, Meta, Obj, Uniq};
+        let store = create_store().await;
+        assert!(store.check().unwrap().is_clean());
+        let is_slot = |key: &[u8]| key[1] == Index::ServiceSlot as u8;
+        let slot = find_key(&store, Idx, Table::Task, is_slot);
+        let dangling = [&slot[..], b"2"].concat();
+        let mut other_slot = slot.clone();
+        other_slot[slot.len() - 2] += 1;
+        let summary = find_key(&store, Idx, Table::Task, auxiliary::is_service_tasks_record);
+        let names = find_key(&store, Idx, Table::Service, auxiliary::is_name_record);
+        let name = find_key(&store, Uniq, Table::Resource, |_| true);
+        let row = keys::row(Table::Service, "s");
+
+        for (family, key, value, fault) in [
+            (Idx, &slot[..], None, "task t: slot is missing"),
+            (Idx, &slot, Some("?"), "task t: slot is wrong"),
+            (Idx, &dangling, Some(""), "task t2: slot should not be"),
+            (Idx, &other_slot, Some(""), "task t: slot should not be"),
+            (Idx, &[99, 1], Some(""), "index of an unknown table"),
+            (Idx, &names, Some("?"), "service s: names is wrong"),
+            (Idx, &summary, None, "service s: task summary is missing"),
+            (Idx, &summary, Some("?"), "service tasks is unreadable"),
+            (Uniq, &name, None, "resource r: name is missing"),
+            (Uniq, &name, Some("x"), "resource x: name should not be"),
+            (Meta, meta::COUNTS, None, "task : count is wrong"),
+            (Obj, &row, Some("?"), "service s: row is unreadable"),
+        ] {
+            let found = faults_with(&store, family, key, value);
+            assert!(found.contains(fault), "expected {fault}, found: {found}");
+        }
+    }
+
+    #[test]
+    fn task_summary_needs_exact_counts_and_all_names() {
+        let mut tasks = ServiceTasks::default();
+        tasks.add(&task("t", "s", 1));
+        let with = |tasks: ServiceTasks| DerivedData {
+            service_tasks: BTreeMap::from([("s".to_owned(), tasks)]),
+            ..DerivedData::default()
+        };
+
+        type Change = fn(&mut ServiceTasks);
+        let changes: [(&str, Change, bool); 4] = [
+            ("another count", |it| it.add(&task("u", "s", 2)), false),
+            ("a lost name", |it| it.names.clear(), false),
+            ("an unused name", |it| it.names.push("old".into()), true),
+            (
+                "an overflow",
+                |it| it.names_overflowed = it.names.pop().is_some(),
+                true,
+            ),
+        ];
+        for (case, change, is_clean) in changes {
+            let mut stored = tasks.clone();
+            change(&mut stored);
+            let mut report = Report::default();
+            compare_service_tasks(&with(tasks.clone()), &with(stored), &mut report);
+            assert_eq!(report.is_clean(), is_clean, "{case}");
+        }
+
+        // A service without tasks has no summary.
+        let mut report = Report::default();
+        compare_service_tasks(&DerivedData::default(), &with(tasks), &mut report);
+        assert_eq!(report.faults[0].kind, FaultKind::Unexpected);
+    }
+}

@@ -163,4 +163,19 @@ mod tests {
         };
         assert_eq!(line(&any_object(node)).detail, "unknown unknown");
     }
+
+    #[test]
+    fn error_is_shown_only_until_a_task_is_assigned() {
+        for (state, is_shown) in [(TaskState::Pending, true), (TaskState::Assigned, false)] {
+            let task = Task {
+                status: Some(TaskStatus {
+                    state: state as i32,
+                    err: "needle".into(),
+                    ..TaskStatus::default()
+                }),
+                ..Task::default()
+            };
+            assert_eq!(task_detail(&task).contains("needle"), is_shown, "{state:?}");
+        }
+    }
 }

@@ -213,3 +213,38 @@ fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> 
         Index::Driver => By::Driver(text()),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::tests::support::{create, task};
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn entry_without_its_object_is_reported_in_its_place() {
+        let store = TestStore::on_tmpfs();
+        for (id, service, node) in [("a", "web", "n1"), ("b", "web", "n1"), ("c", "db", "n2")] {
+            let task = Task {
+                node_id: node.into(),
+                ..task(id, service, 1)
+            };
+            create(&store, task).await;
+        }
+        let db = store.db();
+        let mut changes = db.changes();
+        changes.delete(ColumnFamily::Task, &keys::row(Table::Task, "a"));
+        changes.commit().unwrap();
+
+        for (index, value) in [(Index::ServiceSlot, "web/1"), (Index::Node, "n1")] {
+            let mut found = Vec::new();
+            let visit = |object: Result<AnyObject, StoreError>| {
+                found.push(object.map_or_else(|error| error.to_string(), |it| it.id().to_owned()));
+                ControlFlow::Continue(())
+            };
+            each_in_index(&db.view(), Table::Task, index, Some(value), visit).unwrap();
+
+            assert!(found[0].contains("refers to missing task a"), "{found:?}");
+            assert_eq!(found[1..], ["b"], "{value}");
+        }
+    }
+}

@@ -442,3 +442,102 @@ fn files_with_extension(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>
     files.sort();
     Ok(files)
 }
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::storage::Table;
+    use crate::storage::log::Watermark;
+    use crate::storage::tables::keys;
+    use crate::storage::tests::support::service;
+    use crate::storage::testutil::TestStore;
+
+    /// Returns the numbers of faults and of notes that `verify` reports.
+    fn count_findings(verify: impl FnOnce(&mut Verification)) -> (u64, usize) {
+        let mut report = Verification::default();
+        verify(&mut report);
+        (report.fault_count, report.notes.len())
+    }
+
+    const CLEAN: (u64, usize) = (0, 0);
+    const NOTE: (u64, usize) = (0, 1);
+    const FAULT: (u64, usize) = (1, 0);
+
+    #[test]
+    fn watermark_is_a_fault_only_without_an_intact_slot() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("MARK");
+        let findings = || count_findings(|report| verify_watermark(&path, report));
+        assert_eq!(findings(), CLEAN, "a new log has no watermark");
+
+        WatermarkFile::create(&path, Watermark::default()).unwrap();
+        assert_eq!(findings(), CLEAN);
+
+        let mut content = fs::read(&path).unwrap();
+        for (offset, expected) in [(0, NOTE), (content.len() / 2, FAULT)] {
+            content[offset] ^= 1;
+            fs::write(&path, &content).unwrap();
+            assert_eq!(findings(), expected, "slot at {offset}");
+        }
+    }
+
+    #[test]
+    fn only_the_newest_wal_may_end_in_a_torn_write() {
+        // A WAL and a manifest have the same format.
+        let store = TestStore::on_tmpfs();
+        let intact = fs::read(manifest::current(store.path()).unwrap()).unwrap();
+        let torn = &intact[..intact.len() - 1];
+        let mut flipped = intact.clone();
+        flipped[0] ^= 1;
+
+        for (file, content, expected) in [
+            ("000003.log", &intact[..], CLEAN),
+            ("000003.log", torn, NOTE),
+            ("000003.log", &flipped, FAULT),
+            ("000002.log", torn, FAULT),
+            ("MANIFEST-000001", torn, FAULT),
+            ("CURRENT", b"MANIFEST-000009\n", FAULT),
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            for name in ["MANIFEST-000001", "000002.log", "000003.log"] {
+                fs::write(temp.path().join(name), &intact).unwrap();
+            }
+            fs::write(temp.path().join("CURRENT"), "MANIFEST-000001\n").unwrap();
+            fs::write(temp.path().join(file), content).unwrap();
+
+            let findings = count_findings(|report| {
+                verify_database_files(temp.path(), None, report, &mut |_, _, _| {}).unwrap();
+            });
+            assert_eq!(findings, expected, "{file} of {} bytes", content.len());
+        }
+    }
+
+    #[test]
+    fn each_invalid_row_and_record_is_a_fault() {
+        let store = TestStore::on_tmpfs();
+        let db = store.db();
+        let mut changes = db.changes();
+        let payload = service("b", "web").encode_to_vec();
+        rows::put(&mut changes, &keys::row(Table::Service, "a"), 1, &payload).unwrap();
+        changes.put(ColumnFamily::Uniq, &[1, 1], &[0xff]);
+        changes.put(ColumnFamily::Idx, &[1, 1], b"?");
+        changes.put(ColumnFamily::Meta, meta::MEMBERSHIP, b"?");
+        changes.commit().unwrap();
+
+        let mut report = Verification::default();
+        verify_rows(&db, &mut report, &mut |_, _, _| {});
+        let expected = [
+            "holds another object, b",
+            "found 1 rows, expected 0",
+            "invalid ID",
+            "unexpected value",
+            "cannot read the membership",
+        ];
+        assert_eq!(report.faults.len(), expected.len(), "{report:?}");
+        for (fault, reason) in report.faults.iter().zip(expected) {
+            assert!(fault.reason.contains(reason), "{fault:?}");
+        }
+    }
+}
