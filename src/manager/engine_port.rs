@@ -104,3 +104,49 @@ impl EnginePort {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::testutil::TestStore;
+    use crate::storage::{StoreError, Tx};
+
+    #[tokio::test]
+    async fn port_is_left_to_an_engine_that_may_run_a_manager() {
+        use NodeRole::{Manager, Worker};
+        let store = TestStore::new();
+
+        for (label, desired_role, certified_role, is_free) in [
+            ("worker", Worker, Worker, true),
+            ("promoted", Manager, Worker, false),
+            ("demoted", Worker, Manager, false),
+        ] {
+            let [mut own, mut engine] =
+                [label.to_owned(), format!("{label}-engine")].map(|id| Node {
+                    id,
+                    ..Node::default()
+                });
+            pair::link(&mut own, &mut engine);
+            engine
+                .spec
+                .get_or_insert_default()
+                .set_desired_role(desired_role);
+            engine
+                .certificate
+                .get_or_insert_default()
+                .set_role(certified_role);
+            let create = move |tx: &mut Tx| -> Result<(), StoreError> {
+                tx.create(own)?;
+                tx.create(engine).map(drop)
+            };
+            store.update(create).await.unwrap();
+
+            let port = EnginePort {
+                addr: ([127, 0, 0, 1], ENGINE_PORT).into(),
+                store: store.store(),
+                node_id: label.to_owned(),
+            };
+            assert_eq!(port.is_engine_worker(), is_free, "{label}");
+        }
+    }
+}

@@ -163,4 +163,17 @@ mod tests {
         }
         assert!(is_corruption(Errno::IO) && is_corruption(Errno::NOENT));
     }
+
+    #[test]
+    fn failure_outside_the_storage_is_neither_corruption_nor_a_full_disk() {
+        for error in [
+            ManagerError::key("wrong unlock key"),
+            JoinGroupError::NoManager.into(),
+        ] {
+            assert!(!error.is_corruption() && !error.is_disk_full(), "{error}");
+        }
+
+        let no_space = StateDirError::io("write", Path::new("safety"), Errno::NOSPC.into());
+        assert!(ManagerError::from(no_space).is_disk_full());
+    }
 }

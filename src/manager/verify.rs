@@ -159,9 +159,15 @@ fn open_read_only(
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::fs;
+
+    use rustix::io::Errno;
 
     use super::*;
+    use crate::api::roles::Role;
+    use crate::identity::testutil::TestCluster;
     use crate::storage::RaftStores;
+    use crate::storage::dir::state_dir::StateDirError;
     use crate::storage::testutil::{TestStore, ring};
 
     #[test]
@@ -191,5 +197,40 @@ mod tests {
         open_read_only(&dir, &ring(), VerifyScope::StateMachine, 0).unwrap();
         let error = open_read_only(&dir, &ring(), VerifyScope::StateMachine, 1).unwrap_err();
         assert!(error.to_string().contains("instead of 1"), "{error}");
+    }
+
+    #[test]
+    fn lost_log_fails_only_the_check_of_all_files() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let mut stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
+        crate::raft::bootstrap(&mut stores.log, "own", "cluster", "own:1").unwrap();
+        stores.log.close().unwrap();
+        drop(stores);
+        fs::remove_dir_all(dir.raft_log()).unwrap();
+
+        open_read_only(&dir, &ring(), VerifyScope::StateMachine, 0).unwrap();
+        let error = open_read_only(&dir, &ring(), VerifyScope::All, 0).unwrap_err();
+        assert!(error.is_corruption(), "{error}");
+    }
+
+    #[test]
+    fn fault_of_the_host_is_not_recorded_as_corruption() {
+        let store = TestStore::new();
+        let no_descriptors = || StateDirError::io("read", store.path(), Errno::MFILE.into());
+        assert!(verify_with_retries(&store, || Err(no_descriptors().into())).is_err());
+
+        // The key file cannot be read, which says nothing about its content.
+        let node = TestCluster::new().node("own", Role::Manager);
+        let key_file = node.security.key_file();
+        fs::remove_file(key_file.key_path()).unwrap();
+        fs::create_dir(key_file.key_path()).unwrap();
+        assert!(verify_key_file(key_file, &store).is_err());
+        assert_eq!(store.db().corruption(), None);
+
+        fs::remove_dir(key_file.key_path()).unwrap();
+        fs::write(key_file.key_path(), "garbage").unwrap();
+        assert!(verify_key_file(key_file, &store).is_err());
+        assert!(store.db().corruption().is_some());
     }
 }

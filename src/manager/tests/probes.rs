@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpListener;
+
 use super::{Host, TIMEOUT, in_own_process, listen, stop, update_cluster};
 use crate::api::admin::LogEnd;
 use crate::api::roles::Role;
 use crate::identity::testutil::{TestCluster, TestNode};
+use crate::identity::tls::connect::NotServing;
 use crate::manager::join::start_stub;
 use crate::manager::probe::probe_all;
 use crate::raft::membership::epoch::Epoch;
@@ -103,6 +107,32 @@ async fn untrusted_manager_counts_only_if_it_names_this_cluster() {
         responses.opaque.values().next(),
         Some(&OpaquePeer::Untrusted)
     );
+}
+
+#[tokio::test]
+async fn manager_that_waits_to_start_is_not_taken_for_lost() {
+    let caller = TestCluster::new().node("caller", Role::Manager);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addrs = BTreeSet::from([listener.local_addr().unwrap().to_string()]);
+    let hello = Hello::default();
+
+    for (reason, expected) in [
+        (NotServing::Locked, OpaquePeer::Locked),
+        (NotServing::DiskFull, OpaquePeer::DiskFull),
+    ] {
+        let refuse = async {
+            let mut open_streams = Vec::new();
+            while let Ok((mut stream, _)) = listener.accept().await {
+                stream.write_all(&reason.alert()).await.unwrap();
+                open_streams.push(stream);
+            }
+        };
+        let responses = tokio::select! {
+            () = refuse => panic!("cannot accept a connection"),
+            responses = probe_all(&caller.security, &hello, &addrs, TIMEOUT) => responses,
+        };
+        assert_eq!(responses.opaque.values().next(), Some(&expected));
+    }
 }
 
 #[test]

@@ -1,9 +1,12 @@
 //! The pause of a cluster that starts from older state.
 
 use super::{Host, in_own_process, stop, stored_cluster};
-use crate::api::admin::{RestorePhase, RestoredNode, ScheduleState};
-use crate::api::time;
+use crate::api::admin::{
+    AwaitedVolume, LocalVolume, RestorePhase, RestoredNode, ScheduleState, StoredRemovedNode,
+    VolumeCopy,
+};
 use crate::api::types::{Cluster, Node};
+use crate::api::{pair, time};
 use crate::manager::Manager;
 use crate::manager::restore::begin_restore;
 use crate::raft::RecoveryRequest;
@@ -11,7 +14,7 @@ use crate::services::model::restore;
 use crate::storage::dir::safety::Marker;
 use crate::storage::log::RESTORED_MARKER;
 use crate::storage::testutil::TestStore;
-use crate::storage::{Source as _, StoreError, Tx};
+use crate::storage::{Query, Source as _, StoreError, Tx};
 
 /// Returns the phase in which a manager has started, and stops the manager.
 async fn initial_phase(manager: Manager) -> RestorePhase {
@@ -113,4 +116,43 @@ async fn restore_awaits_the_nodes_and_reuses_no_key_or_scheduled_time() {
     let schedule = store.view(|view| view.record_or_default::<ScheduleState>("job"));
     assert!(schedule.unwrap().served >= started_at);
     assert!(!stored_cluster(&store).network_bootstrap_keys.is_empty());
+}
+
+#[tokio::test]
+async fn restore_awaits_the_engine_of_a_pair_and_its_volumes_but_no_removed_node() {
+    let store = TestStore::new();
+    let fill = |tx: &mut Tx| -> Result<(), StoreError> {
+        let [mut swarmd, mut engine] = ["swarmd", "engine"].map(|id| Node {
+            id: id.into(),
+            ..Node::default()
+        });
+        pair::link(&mut swarmd, &mut engine);
+        tx.create(swarmd)?;
+        tx.create(engine)?;
+        tx.put_record(&StoredRemovedNode::default(), "removed")?;
+
+        let copy = VolumeCopy {
+            service: "db".into(),
+            node_id: "engine".into(),
+            ..VolumeCopy::default()
+        };
+        let volume = LocalVolume {
+            name: "data".into(),
+            slot: 1,
+            copies: vec![copy],
+        };
+        tx.put_record(&volume, ("data", 1))
+    };
+    store.update(fill).await.unwrap();
+
+    begin_restore(&store, Some("engine")).await.unwrap();
+
+    let nodes = store.view(restore::nodes).unwrap();
+    let nodes: Vec<_> = nodes
+        .iter()
+        .map(|node| (node.node_id.as_str(), node.was_removed))
+        .collect();
+    assert_eq!(nodes, [("engine", false), ("removed", true)]);
+    let awaited = store.view(|view| view.find_records(Query::<AwaitedVolume>::all()));
+    assert_eq!(awaited.unwrap()[0].record.key(), ("engine", "data"));
 }

@@ -9,7 +9,7 @@ use super::{Host, in_own_process};
 use crate::api::types::Node;
 use crate::manager::ManagerError;
 use crate::manager::recovery::Preview;
-use crate::manager::verify::{verifier, verify_after_abort, verify_after_start};
+use crate::manager::verify::{prepare_abort, verifier, verify_after_abort, verify_after_start};
 use crate::raft::VerifyScope;
 use crate::storage::Store;
 use crate::storage::dir::safety::Marker;
@@ -36,6 +36,11 @@ async fn corrupt_store() -> TestStore {
 #[tokio::test]
 async fn corruption_is_found_after_a_start() {
     let store = corrupt_store().await;
+    let stopped = CancellationToken::new();
+    stopped.cancel();
+    verify_after_start(store.store(), stopped).await;
+    assert_eq!(store.db().corruption(), None);
+
     verify_after_start(store.store(), CancellationToken::new()).await;
     assert!(store.db().corruption().is_some());
 }
@@ -47,7 +52,7 @@ async fn start_after_an_abort_is_refused_until_the_database_is_intact() {
     let corrupt = corrupt_store().await;
     verify_after_abort(&dir, &corrupt.db()).unwrap();
 
-    Marker::Aborted.set(&dir, "").unwrap();
+    prepare_abort(&dir, &corrupt);
     assert!(verify_after_abort(&dir, &corrupt.db()).is_err());
     assert!(Marker::Aborted.is_set(&dir).unwrap());
 
