@@ -56,3 +56,29 @@ impl PlanFiles {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_is_private_and_no_existing_directory_is_used() {
+        let temp = tempfile::tempdir().unwrap();
+        let state_dir = StateDir::open(temp.path()).unwrap();
+        fs::create_dir_all(state_dir.raft()).unwrap();
+        let files = PlanFiles::new(&state_dir, &temp.path().join("control.sock"));
+
+        fs::create_dir(&files.socket_dir).unwrap();
+        assert_eq!(
+            files.create().unwrap_err().kind(),
+            io::ErrorKind::AlreadyExists
+        );
+        files.remove();
+        assert!(!files.dir.exists() && !files.socket_dir.exists());
+
+        files.create().unwrap();
+        let mode = |dir: &Path| dir.metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode(&files.dir), 0o700);
+        assert_eq!(mode(&files.socket_dir), 0o711);
+    }
+}

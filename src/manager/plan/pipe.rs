@@ -139,3 +139,20 @@ fn length_prefix(frame: &[u8]) -> io::Result<[u8; 4]> {
     let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
     Ok(length.to_be_bytes())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_whole_frame_of_limited_size_is_read() {
+        let mut written = Vec::new();
+        write_frame(&mut written, b"keys").await.unwrap();
+        assert_eq!(read_frame(&written[..]).unwrap().as_slice(), b"keys");
+        assert!(read_frame(&written[..written.len() - 1]).is_err());
+
+        let oversized = (FRAME_BYTES_MAX as u32 + 1).to_be_bytes();
+        let error = read_frame(&oversized[..]).unwrap_err();
+        assert_eq!(error.to_string(), "the message is too large");
+    }
+}

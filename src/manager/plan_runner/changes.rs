@@ -378,4 +378,36 @@ mod tests {
         ];
         assert_eq!(phrases.unwrap(), expected);
     }
+
+    #[test]
+    fn values_that_may_be_passwords_are_shown_only_on_request() {
+        let service = |password: &str| {
+            let labels = |name: &str| [(name.to_owned(), password.to_owned())];
+            let container = ContainerSpec {
+                env: vec![format!("PASSWORD={password}")],
+                labels: labels("auth").into(),
+                ..ContainerSpec::default()
+            };
+            let mut service = Service::default();
+            let spec = service.spec.get_or_insert_default();
+            spec.task.get_or_insert_default().runtime = Some(Runtime::Container(container));
+            let annotations = spec.annotations.get_or_insert_default();
+            annotations.labels.extend(labels("auth"));
+            annotations.labels.extend(labels(RELEASE_COMMAND_LABEL));
+            service
+        };
+
+        let store = TestStore::new();
+        for show_values in [false, true] {
+            let old = service("secret1");
+            let new = service("secret2");
+            let phrases = store
+                .view(|view| describe(view, &old, &new, show_values))
+                .unwrap();
+            assert_eq!(phrases.len(), 4, "{phrases:?}");
+            for phrase in phrases {
+                assert_eq!(phrase.contains("secret"), show_values, "{phrase}");
+            }
+        }
+    }
 }
