@@ -751,3 +751,18 @@ async fn await_leadership(member: &Handle) -> Result<(), ManagerError> {
         "member did not become leader".to_owned(),
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A copy of a state directory finds its original only by a probe of the advertised address.
+    #[test]
+    fn only_the_addresses_of_this_host_are_local() {
+        for interface in if_addrs::get_if_addrs().unwrap() {
+            assert!(is_local(interface.ip()), "{}", interface.name);
+        }
+        assert!(is_local([127, 0, 0, 2].into()));
+        assert!(!is_local([203, 0, 113, 77].into()));
+    }
+}

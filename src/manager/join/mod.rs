@@ -60,7 +60,7 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A marker stored in the raft log when this node finds itself missing from the member list. It
 /// proves that any raft ID listed for this node later was issued for this log. If the group's only
 /// member was an Engine (a "sole Engine"), the marker holds that Engine's `raft_id:address`.
-const UNLISTED_MARKER: &str = "unlisted";
+pub(super) const UNLISTED_MARKER: &str = "unlisted";
 /// The log marker of an admission to a group that may have Docker Engines. It holds the members'
 /// addresses by raft ID, as JSON.
 pub(super) const ADMITTED_MARKER: &str = "admitted";
@@ -752,11 +752,14 @@ async fn request_unlock_key(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
     use crate::api::roles::Role;
     use crate::api::types::raft_membership_server::{RaftMembership, RaftMembershipServer};
     use crate::api::types::{JoinResponse, LeaveRequest, LeaveResponse};
     use crate::identity::testutil::TestCluster;
+    use crate::identity::tls::connect::{Address, TransportSecurity, connect};
 
     #[tokio::test]
     async fn join_is_cancelled_on_shutdown() {
@@ -873,5 +876,38 @@ mod tests {
             matches!(error, Some(JoinGroupError::NoRaftId(_))),
             "{error:?}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_end_at_a_success_or_a_permanent_error() {
+        let nowhere = Address::Unix("/nonexistent".into());
+        let unreachable = connect(&nowhere, TransportSecurity::Plain)
+            .await
+            .unwrap_err();
+
+        // Each manager responds as its name says.
+        for (managers, expected_requests, expected) in [
+            (["busy", "admits"], 2, "admitted"),
+            (["demotes", "admits"], 1, "was demoted"),
+            (["down", "down"], 2 * ROUNDS_MAX, "cannot connect"),
+            (["busy", "down"], 2 * ROUNDS_MAX, "busy has no leader"),
+        ] {
+            let managers = managers.map(str::to_owned);
+            let requests = Cell::new(0);
+            let result = try_each(&managers, ROUNDS_MAX, |manager| {
+                requests.set(requests.get() + 1);
+                let no_leader = Status::unknown(NO_LEADER);
+                std::future::ready(match manager {
+                    "admits" => Ok("admitted".to_owned()),
+                    "demotes" => Err(JoinGroupError::Demoted),
+                    "down" => Err(unreachable.clone().into()),
+                    _ => Err(JoinGroupError::from_response(manager, no_leader)),
+                })
+            });
+
+            let outcome = result.await.unwrap_or_else(|error| error.to_string());
+            assert!(outcome.contains(expected), "{managers:?}: {outcome}");
+            assert_eq!(requests.get(), expected_requests, "{managers:?}");
+        }
     }
 }

@@ -255,6 +255,8 @@ pub(crate) fn has_leader(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::api::roles::Role;
     use crate::api::types::RaftMember;
@@ -264,15 +266,13 @@ mod tests {
     use crate::storage::testutil::ring;
     use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
-    /// A former member that returns with a quorum of its own calls nobody in the new epoch.
-    #[tokio::test]
-    async fn former_members_are_probed_from_time_to_time() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = Arc::new(StateDir::open(temp.path()).unwrap());
+    /// Returns the monitor of a sole member in epoch 2, which has succeeded epoch 1.
+    fn recovered_monitor(path: &Path) -> PeerMonitor {
+        let dir = Arc::new(StateDir::open(path).unwrap());
         let mut stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
         let raft_id = crate::raft::bootstrap(&mut stores.log, "own", "cluster", "own:1").unwrap();
         let store = Store::open(stores.db).unwrap();
-        let config = Config::new(raft_id, temp.path().to_owned());
+        let config = Config::new(raft_id, path.to_owned());
         let member = crate::raft::start(config, stores.log, store, Box::new(NoPeers)).unwrap();
 
         let former = RaftMember {
@@ -281,18 +281,95 @@ mod tests {
         };
         let epoch = Epoch::new(1).fork(2, &[former]);
         let node = TestCluster::new().node("own", Role::Manager);
-        let monitor = PeerMonitor {
+        PeerMonitor {
             security: node.security.clone(),
-            member: member.clone(),
+            member,
             directory: Arc::new(PeerDirectory::new(epoch.clone(), raft_id, "own:1".into())),
             managers: Vec::new(),
             state_dir: dir.clone(),
             stored: StoredFence::load(dir, epoch, raft_id),
-        };
+        }
+    }
+
+    /// A former member that returns with a quorum of its own calls nobody in the new epoch.
+    #[tokio::test]
+    async fn former_members_are_probed_from_time_to_time() {
+        let temp = tempfile::tempdir().unwrap();
+        let monitor = recovered_monitor(temp.path());
         let mut probing_rounds = vec![0, 1, FORMER_MEMBER_ROUNDS];
         probing_rounds.retain(|round| monitor.targets(*round, Vec::new()).contains("former:1"));
-        member.stop().await.unwrap();
+        monitor.member.stop().await.unwrap();
 
         assert_eq!(probing_rounds, [0, FORMER_MEMBER_ROUNDS]);
+    }
+
+    #[tokio::test]
+    async fn alarm_names_the_side_to_keep() {
+        let temp = tempfile::tempdir().unwrap();
+        let mut monitor = recovered_monitor(temp.path());
+        monitor.member.stop().await.unwrap();
+
+        let peer = |epoch, leader| PeerReport {
+            epoch: Epoch::new(epoch),
+            leader,
+            ..PeerReport::default()
+        };
+        let advice = |monitor: &PeerMonitor, peers: &[PeerReport]| {
+            let others = monitor.other_epoch_peers(peers).into_iter();
+            let advice = others.map(|other| match (other.keep, other.left_behind) {
+                (true, false) => "keep",
+                (false, false) => "give up",
+                (false, true) => "left behind",
+                (true, true) => panic!("{other:?}"),
+            });
+            advice.collect::<Vec<_>>()
+        };
+
+        // This member has no leader, but another member of either side may report one.
+        let old_leader = peer(1, Some(1));
+        assert_eq!(advice(&monitor, &[peer(1, None)]), ["left behind"]);
+        assert_eq!(
+            advice(&monitor, &[peer(1, None), old_leader.clone()]),
+            ["keep", "keep"]
+        );
+        assert_eq!(
+            advice(&monitor, &[peer(2, Some(1)), old_leader.clone()]),
+            ["give up"]
+        );
+
+        // A manager that has removed this node tells too little for a comparison.
+        let denying = PeerReport {
+            removal: Removal::Node,
+            ..peer(1, None)
+        };
+        assert_eq!(advice(&monitor, &[denying]), ["give up"]);
+
+        monitor.stored.fence.observe(/* has_leader */ true, &[]);
+        assert_eq!(advice(&monitor, &[old_leader]), ["give up"]);
+    }
+
+    #[test]
+    fn leader_counts_only_while_it_or_its_quorum_is_reachable() {
+        // The first member leads, if any does.
+        for (label, is_leader, leader, reachable, expected) in [
+            ("leader", true, Some(1), [true, true, false], true),
+            ("lone leader", true, Some(1), [true, false, false], false),
+            ("follower", false, Some(1), [true, true, false], true),
+            ("cut off", false, Some(1), [false, true, true], false),
+            ("election", false, None, [true, true, true], false),
+        ] {
+            let members = (1..).zip(reachable).map(|(raft_id, reachable)| MemberView {
+                leader: leader == Some(raft_id),
+                reachable,
+                ..MemberView::default()
+            });
+            let status = Status {
+                is_leader,
+                leader,
+                members: members.collect(),
+                ..Status::default()
+            };
+            assert_eq!(has_leader(&status), expected, "{label}");
+        }
     }
 }

@@ -1,7 +1,11 @@
 //! Tests of a single manager, on real files and without an agent.
 
+mod fake_peer;
+mod join;
 mod offline_renewal;
+mod plans;
 mod probes;
+mod recovery;
 mod restore;
 mod startup;
 mod terms;
@@ -10,22 +14,30 @@ mod verify;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft::eraftpb::{Entry, HardState};
 use tempfile::TempDir;
 
+use super::startup::StartedMember;
 use super::{Manager, ManagerConfig, ManagerError};
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{Cluster, Node};
+use crate::api::types::{Cluster, Node, RaftMember};
 use crate::identity::enroll::start::{StartOptions, load_or_create};
 use crate::identity::testutil::TestCluster;
 use crate::identity::{CaPassphrases, RootCa, SecurityConfig};
 use crate::raft::RecoveryRequest;
+use crate::raft::membership::bootstrap::initial_log;
+use crate::raft::membership::epoch::Epoch;
 use crate::services::server::{Listener, bind_remote};
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::log::Identity;
 use crate::storage::{By, RaftStoreOptions, RaftStores, Store, StoreError, Tx};
 use crate::testutil::child::passed_in_own_process;
 
 /// The limit of each wait. Only a failing test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The raft ID and the epoch of a log that a test writes.
+const OWN_ID: u64 = 7;
+const EPOCH: u64 = 9;
 
 /// Runs a test that starts a manager. It needs a process of its own, because a manager aborts its
 /// process if a failing test removes its files.
@@ -96,6 +108,35 @@ impl Host {
         }
     }
 
+    fn addr(&self) -> String {
+        self.remote.local_addr().unwrap().to_string()
+    }
+
+    /// Returns the host's entry in a member list.
+    fn member(&self, raft_id: u64) -> RaftMember {
+        RaftMember {
+            raft_id,
+            node_id: self.security.current().node_id().to_owned(),
+            addr: self.addr(),
+            status: None,
+        }
+    }
+
+    /// Writes the log of a group whose voters are this host and `others`.
+    fn write_group(&self, others: &[RaftMember]) {
+        let (hard_state, entries) = initial_log(&[&[self.member(OWN_ID)], others].concat());
+        self.write_log(&hard_state, &entries);
+    }
+
+    /// Writes the first log of member [`OWN_ID`] in [`EPOCH`].
+    fn write_log(&self, hard_state: &HardState, entries: &[Entry]) {
+        let own = self.security.current();
+        let identity = Identity::new(OWN_ID, own.node_id(), own.cluster_id(), &self.addr());
+        let mut stores = self.open_stores();
+        stores.log.claim(identity, hard_state, entries).unwrap();
+        stores.log.set_epoch(&Epoch::new(EPOCH)).unwrap();
+    }
+
     fn config(&self) -> ManagerConfig {
         ManagerConfig {
             state_dir: self.dir.clone(),
@@ -154,6 +195,15 @@ impl Host {
 async fn stop(manager: Manager) {
     let db = Arc::downgrade(&manager.store().db());
     manager.stop().await.unwrap();
+    wait_until("the database is released", || db.strong_count() == 0).await;
+}
+
+/// Like [`stop`], for a member without services.
+async fn stop_member(started: StartedMember) {
+    let db = Arc::downgrade(&started.store.db());
+    started.member.stop().await.unwrap();
+    started.store.close();
+    drop(started);
     wait_until("the database is released", || db.strong_count() == 0).await;
 }
 

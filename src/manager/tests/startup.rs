@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Host, in_own_process, stop, stored_cluster, wait_until};
+use super::{Host, in_own_process, stop, stop_member, stored_cluster};
 use crate::manager::recovery::is_fenced;
 use crate::manager::recovery::stored_fence::StoredFence;
 use crate::manager::startup::start_member;
@@ -10,6 +10,7 @@ use crate::manager::{Manager, ManagerError};
 use crate::raft::RecoveryRequest;
 use crate::raft::membership::epoch::Epoch;
 use crate::raft::membership::start_mode::PeerReport;
+use crate::storage::dir::files::TEMP_PREFIX;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -67,12 +68,7 @@ fn fence_holds_until_a_forced_recovery_begins_a_new_epoch() {
         assert!(started.member.is_fenced());
         let old_raft_id = started.member.raft_id();
         let old_cluster = stored_cluster(&started.store);
-
-        let db = Arc::downgrade(&started.store.db());
-        started.member.stop().await.unwrap();
-        started.store.close();
-        drop(started);
-        wait_until("the database is released", || db.strong_count() == 0).await;
+        stop_member(started).await;
 
         let manager = host.start(Some(RecoveryRequest::Command)).await.unwrap();
         assert!(!manager.member().is_fenced());
@@ -108,4 +104,37 @@ async fn fence_is_stored_and_an_unreadable_one_counts_as_raised() {
 
     std::fs::write(Marker::Fence.path(&dir), b"\xff is not UTF-8").unwrap();
     assert!(is_fenced(&dir, RAFT_ID));
+}
+
+#[tokio::test]
+async fn fence_is_raised_and_lifted_even_if_its_record_cannot_be_written() {
+    const RAFT_ID: u64 = 7;
+    let temp = tempfile::tempdir().unwrap();
+    let dir = Arc::new(StateDir::open(temp.path()).unwrap());
+    let mut stored = StoredFence::load(dir.clone(), Epoch::new(1), RAFT_ID);
+
+    // A write fails on this dangling link, and removes it.
+    let fail_next_write = || {
+        std::fs::create_dir_all(dir.safety()).unwrap();
+        let temp_file = dir.safety().join(format!("{TEMP_PREFIX}fence"));
+        std::os::unix::fs::symlink("missing/file", temp_file).unwrap();
+    };
+    let text = || Marker::Fence.read(&dir).unwrap();
+
+    let recovered = PeerReport {
+        epoch: Epoch::new(1).fork(2, &[]),
+        ..PeerReport::default()
+    };
+    stored.fence.observe(/* has_leader */ false, &[recovered]);
+    fail_next_write();
+    stored.save().await;
+    assert_eq!(text().as_deref(), Some(""));
+
+    stored.save().await;
+    assert_eq!(text(), Some(stored.fence.record().encode()));
+
+    stored.fence.observe(/* has_leader */ true, &[]);
+    fail_next_write();
+    stored.save().await;
+    assert_eq!(text(), None);
 }
