@@ -291,3 +291,29 @@ impl Handle for OverlayFile {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlay_changes_nothing_on_the_disk() {
+        let temp = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| temp.path().join(name));
+        fs::write(&old, "content").unwrap();
+
+        for (permission, is_writable) in
+            [(Permission::ReadOnly, false), (Permission::ReadWrite, true)]
+        {
+            let file = Overlay.open(&old, permission).unwrap();
+            assert_eq!(file.write_at(b"changed", 0).is_ok(), is_writable);
+            file.truncate(0).unwrap();
+        }
+        Overlay.create(&new).unwrap().write_at(b"new", 0).unwrap();
+        Overlay.rename(&old, &new).unwrap();
+        Overlay.delete(&old).unwrap();
+
+        assert_eq!(fs::read(old).unwrap(), b"content");
+        assert!(!new.exists());
+    }
+}

@@ -780,4 +780,178 @@ mod tests {
             }
         });
     }
+
+    /// Returns the content of a log file with these batches.
+    fn file_of(batches: &[&[u8]]) -> Vec<u8> {
+        [MAGIC, &[0; 8], &batches.concat()].concat()
+    }
+
+    fn flipped(bytes: &[u8], at: usize) -> Vec<u8> {
+        let mut bytes = bytes.to_vec();
+        bytes[at] ^= 1;
+        bytes
+    }
+
+    /// Creates a directory with the first file of a queue, and an empty file `next` if that is set.
+    fn log_dir(queue: Queue, content: &[u8], next: Option<u64>) -> tempfile::TempDir {
+        let temp = tempfile::tempdir().unwrap();
+        let path = |number: u64| temp.path().join(format!("{number:016}{}", queue.suffix()));
+        fs::write(path(FILE_NUMBER), content).unwrap();
+        if let Some(next) = next {
+            fs::write(path(next), file_of(&[])).unwrap();
+        }
+        temp
+    }
+
+    fn verdict(is_corrupt: bool, is_torn: bool) -> &'static str {
+        match (is_corrupt, is_torn) {
+            (true, _) => "corrupt",
+            (false, true) => "torn",
+            (false, false) => "intact",
+        }
+    }
+
+    #[test]
+    fn only_an_incomplete_last_batch_counts_as_torn() {
+        use Queue::{Append, Rewrite};
+        let good: &[u8] = &batch(40, 0);
+        let cut = &good[..30];
+        let bad_entries: &[u8] = &flipped(good, 20);
+        let bad_items: &[u8] = &flipped(good, good.len() - 6);
+        // Byte 7 is the compression type.
+        let compressed: &[u8] = &flipped(good, 7);
+        let zeros: &[u8] = &[0; 5000];
+
+        // The verdicts are those of `scan` and of `verify_all`.
+        for (name, queue, batches, next, expected) in [
+            ("intact", Append, [good, good], Some(2), ["intact"; 2]),
+            ("preallocated", Append, [good, zeros], None, ["intact"; 2]),
+            ("cut", Append, [good, cut], None, ["torn"; 2]),
+            (
+                "cut in an older file",
+                Append,
+                [good, cut],
+                Some(2),
+                ["corrupt"; 2],
+            ),
+            (
+                "missing file",
+                Append,
+                [good, good],
+                Some(3),
+                ["corrupt"; 2],
+            ),
+            (
+                "missing rewrite",
+                Rewrite,
+                [good, good],
+                Some(3),
+                ["corrupt"; 2],
+            ),
+            ("hole", Append, [zeros, good], None, ["corrupt"; 2]),
+            (
+                "last items",
+                Append,
+                [good, bad_items],
+                None,
+                ["corrupt"; 2],
+            ),
+            (
+                "last entries",
+                Append,
+                [good, bad_entries],
+                None,
+                ["corrupt"; 2],
+            ),
+            (
+                "compression flag",
+                Append,
+                [good, compressed],
+                None,
+                ["corrupt"; 2],
+            ),
+            (
+                "entries before a cut",
+                Append,
+                [bad_entries, cut],
+                None,
+                ["corrupt"; 2],
+            ),
+            (
+                "earlier entries",
+                Append,
+                [bad_entries, good],
+                None,
+                ["intact", "corrupt"],
+            ),
+            (
+                "unsynced hole",
+                Rewrite,
+                [zeros, good],
+                None,
+                ["torn", "corrupt"],
+            ),
+            (
+                "unsynced items",
+                Rewrite,
+                [good, bad_items],
+                None,
+                ["torn", "corrupt"],
+            ),
+        ] {
+            let dir = log_dir(queue, &file_of(&batches), next);
+            let scan = scan(dir.path(), 0).unwrap();
+            let all = verify_all(dir.path(), drop).unwrap();
+            let verdicts = [
+                verdict(scan.corruption.is_some(), scan.torn.is_some()),
+                verdict(!all.corruptions.is_empty(), !all.torn_tails.is_empty()),
+            ];
+            assert_eq!(verdicts, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn corrupt_last_entries_are_padded_only_if_applied_and_in_the_append_queue() {
+        let good = batch(40, 0);
+        let index = Batch::parse(&good, 0, FILE_NUMBER as u32)
+            .unwrap()
+            .last_index();
+        let content = file_of(&[&flipped(&good, 20)]);
+        for (name, queue, applied) in [
+            ("not applied", Queue::Append, index - 1),
+            ("rewritten", Queue::Rewrite, index),
+        ] {
+            let dir = log_dir(queue, &content, None);
+            assert_eq!(scan(dir.path(), applied).unwrap().paddings, [], "{name}");
+        }
+
+        let dir = log_dir(Queue::Append, &content, None);
+        let found = scan(dir.path(), index).unwrap();
+        assert_eq!((found.corruption, found.torn), (None, None));
+        let padding = &found.paddings[0];
+        let pad = || padding.write_to(&padding.location.file);
+        crate::testutil::syncs::assert_syncs(&[".raftlog"], pad).unwrap();
+        assert_eq!(scan(dir.path(), 0).unwrap(), Scan::default());
+    }
+
+    #[test]
+    fn item_list_with_an_unknown_or_truncated_item_is_rejected() {
+        // Each list has one item of raft group 1.
+        let rows: [(&str, &[u8], bool); 6] = [
+            ("clean", &[ITEM_COMMAND, COMMAND_CLEAN], true),
+            ("no entries", &[ITEM_ENTRIES, 0], true),
+            ("unknown command", &[ITEM_COMMAND, 9], false),
+            ("unknown item", &[9], false),
+            ("truncated entries", &[ITEM_ENTRIES, 2, 1, 40], false),
+            (
+                "put without a value",
+                &[ITEM_KEY_VALUE, OPERATION_PUT, 0],
+                false,
+            ),
+        ];
+        for (name, item, is_valid) in rows {
+            let runs = entry_runs(&[&[1, 1], item].concat());
+            assert_eq!(runs, is_valid.then(Vec::new), "{name}");
+        }
+    }
 }

@@ -1,11 +1,13 @@
 //! Tests of the raft log on real files.
 
 use super::*;
+use crate::storage::crypto::seal::Dek;
 use crate::storage::db::{Db, meta};
-use crate::storage::dir::state_dir::StateDir;
+use crate::storage::dir::state_dir::{self, StateDir};
 use crate::storage::recovery::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::ring;
 use crate::testutil::scale::scaled;
+use crate::testutil::syncs::assert_syncs;
 
 /// Returns the log's owner. Its raft ID, 11, is also the vote in most hard states below.
 fn identity() -> Identity {
@@ -83,6 +85,25 @@ impl Fixture {
         let mut log = self.open();
         log.claim(identity(), &hard_state(1, 11, 0), &[]).unwrap();
         log.append(&entries(1..=last, 1), None).unwrap();
+        log
+    }
+
+    /// Opens the log without a database, and without the checks of a start.
+    fn open_alone(&self, ring: &DekRing) -> Result<RaftLog, LogError> {
+        let dir = self.dir();
+        state_dir::create_dir(&dir.raft_log()).unwrap();
+        let options = LogOptions {
+            file_bytes: 4 << 10,
+            purge_bytes: 4 << 10,
+        };
+        RaftLog::open(&dir, None, ring, &options)
+    }
+
+    /// Like [`Fixture::log_with_entries`], but without a database.
+    fn log_alone(&self, last: u64) -> RaftLog {
+        let mut log = self.open_alone(&ring()).unwrap();
+        log.claim(identity(), &hard_state(1, 11, 0), &entries(1..=last, 1))
+            .unwrap();
         log
     }
 }
@@ -427,6 +448,305 @@ fn purge_without_compaction_does_not_rewrite() {
         log.purge().unwrap();
     }
     assert_eq!(rewritten(&log), before);
+}
+
+/// With a default in place of a lost record, the member could vote twice in one term.
+#[test]
+fn log_that_has_lost_a_record_does_not_open() {
+    let rows: [(&str, u64, &[&[u8]]); 6] = [
+        ("owner of a vote", 0, &[key::IDENTITY]),
+        ("owner of entries", 3, &[key::IDENTITY, key::HARD_STATE]),
+        ("format", 3, &[key::FORMAT]),
+        ("salt", 3, &[key::SALT]),
+        ("hard state", 3, &[key::HARD_STATE]),
+        ("compaction point", 3, &[key::TRUNCATED]),
+    ];
+    for (lost, last, keys) in rows {
+        let fixture = Fixture::new();
+        let mut batch = LogBatch::default();
+        for key in keys {
+            batch.delete(GROUP, key.to_vec());
+        }
+        fixture.log_alone(last).write(batch, "damage").unwrap();
+
+        let error = fixture.open_alone(&ring()).err().expect(lost);
+        assert_eq!(error.kind(), FailureKind::Corruption, "{lost}: {error}");
+    }
+}
+
+/// An operator replaces corrupt data, so another version's data must not count as corrupt.
+#[test]
+fn log_with_an_unreadable_record_is_corrupt_unless_another_version_wrote_it() {
+    use FailureKind::{Corruption, Inaccessible};
+    let format = metadata::Format {
+        version: metadata::FORMAT_VERSION + 1,
+        created_by: "a later version".into(),
+    };
+    let format = codec::encode(&format).unwrap();
+    let version = HardStateRecord::VERSION;
+
+    for (fault, key, bytes, expected) in [
+        ("newer format", key::FORMAT, format, Inaccessible),
+        (
+            "newer record",
+            key::HARD_STATE,
+            vec![version + 1],
+            Inaccessible,
+        ),
+        (
+            "truncated record",
+            key::HARD_STATE,
+            vec![version],
+            Corruption,
+        ),
+        ("truncated epoch", key::EPOCH, vec![0xff], Corruption),
+    ] {
+        let fixture = Fixture::new();
+        let mut batch = LogBatch::default();
+        batch.put(GROUP, key.to_vec(), bytes).unwrap();
+        fixture.log_alone(0).write(batch, "damage").unwrap();
+
+        let epoch = fixture.open_alone(&ring()).and_then(|log| log.epoch());
+        assert_eq!(epoch.expect_err(fault).kind(), expected, "{fault}");
+    }
+}
+
+#[test]
+fn entries_must_continue_from_the_recorded_compaction_point() {
+    let fixture = Fixture::new();
+    let record_compaction = |log: RaftLog, index| {
+        let mut batch = LogBatch::default();
+        let position = LogPosition { index, term: 1 };
+        log.put_record(&mut batch, key::TRUNCATED, &position)
+            .unwrap();
+        log.write(batch, "damage").unwrap();
+    };
+
+    // Entries up to that point are dropped.
+    record_compaction(fixture.log_alone(9), 4);
+    let log = fixture.open_alone(&ring()).unwrap();
+    assert_entries(&log, &entries(5..=9, 1));
+
+    // A gap after it is corruption.
+    record_compaction(log, 3);
+    let error = fixture.open_alone(&ring()).err().unwrap();
+    assert_eq!(error.kind(), FailureKind::Corruption);
+    assert!(error.to_string().contains("4 to 4 are missing"), "{error}");
+}
+
+#[test]
+fn restored_log_is_claimed_after_its_watermark_and_never_lowers_the_term() {
+    let at = LogPosition { index: 50, term: 3 };
+    for (term, expected_term) in [(2, 3), (7, 7)] {
+        let fixture = Fixture::new();
+        let mut log = fixture.open_alone(&ring()).unwrap();
+        let claim = || log.claim_restored(identity(), at, term, "backup");
+        assert_syncs(&[".tmp-MARK", "raft", ".raftlog"], claim).unwrap();
+        drop(log);
+
+        let log = fixture.open_alone(&ring()).unwrap();
+        assert_eq!(log.hard_state(), hard_state(expected_term, 0, at.index));
+        assert_eq!((log.last_compacted(), log.last()), (at, at));
+        assert_eq!(log.marker(RESTORED_MARKER).unwrap().unwrap(), "backup");
+    }
+}
+
+#[test]
+fn fork_durably_replaces_the_identity_the_epoch_and_the_tail() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(9);
+    log.set_marker(RESTORED_MARKER, Some("backup")).unwrap();
+    log.update_watermark().unwrap();
+
+    let successor = Identity {
+        raft_id: 12,
+        ..identity()
+    };
+    let epoch = Epoch::new(1).fork(2, &[]);
+    let state = hard_state(2, 0, 6);
+    let fork = || log.fork(successor.clone(), &epoch, &[entry(6, 2)], &state);
+    assert_syncs(&["MARK", ".raftlog"], fork).unwrap();
+    let watermark = WatermarkFile::read(&log.watermark_path).unwrap();
+    assert_eq!(watermark.last, LogPosition { index: 5, term: 1 });
+
+    let check = |log: RaftLog| {
+        assert_eq!(log.identity(), Some(&successor));
+        assert_eq!(log.epoch().unwrap(), epoch);
+        assert_eq!(log.hard_state(), state);
+        assert_eq!(log.marker(RESTORED_MARKER).unwrap(), None);
+        assert_entries(&log, &[entries(1..=5, 1), vec![entry(6, 2)]].concat());
+    };
+    check(log);
+    check(fixture.open_alone(&ring()).unwrap());
+}
+
+#[test]
+fn new_identity_epoch_and_deferred_commit_index_survive_a_crash() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(9);
+    let successor = Identity {
+        raft_id: 12,
+        ..identity()
+    };
+    log.set_identity(successor.clone()).unwrap();
+    assert_eq!(log.identity(), Some(&successor));
+    log.set_epoch(&Epoch::new(7)).unwrap();
+
+    // The commit index only rises, and is written with the next entry.
+    log.raise_commit(7);
+    log.raise_commit(6);
+    log.append(&[], Some(&hard_state(1, 11, 7))).unwrap();
+    log.append(&[entry(10, 1)], None).unwrap();
+    drop(log);
+
+    let log = fixture.open_alone(&ring()).unwrap();
+    assert_eq!(log.identity(), Some(&successor));
+    assert_eq!(log.epoch().unwrap(), Epoch::new(7));
+    assert_eq!(log.hard_state(), hard_state(1, 11, 7));
+}
+
+#[test]
+fn watermark_follows_the_log_but_never_gets_ahead_of_it() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(5);
+    let marked = |log: &RaftLog| log.watermark.as_ref().unwrap().watermark();
+    log.update_watermark_in_background().unwrap();
+    let at_five = Watermark {
+        last: LogPosition { index: 5, term: 1 },
+        hard_state_term: 1,
+    };
+    assert_eq!(marked(&log), at_five);
+
+    // Replacing later entries, or resetting to a later snapshot, leaves it alone.
+    log.append(&entries(6..=9, 1), None).unwrap();
+    log.append(&[entry(8, 1)], None).unwrap();
+    assert_eq!(marked(&log), at_five);
+    log.reset(LogPosition { index: 50, term: 1 }).unwrap();
+    assert_eq!(marked(&log), at_five);
+
+    // Replacing only the last entry lowers it.
+    log.append(&entries(51..=52, 1), None).unwrap();
+    log.update_watermark().unwrap();
+    log.append(&[entry(52, 2)], None).unwrap();
+    assert_eq!(marked(&log).last, LogPosition { index: 51, term: 1 });
+
+    // A snapshot at the same index may have another term.
+    let snapshot = LogPosition { index: 51, term: 2 };
+    log.reset(snapshot).unwrap();
+    assert_eq!(marked(&log).last, snapshot);
+}
+
+#[test]
+fn purge_removes_old_files_but_no_record_or_live_entry() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(0);
+    log.set_marker("name", Some("text")).unwrap();
+    for first in (1..500).step_by(100) {
+        log.append(&entries(first..first + 100, 1), None).unwrap();
+    }
+    log.purge().unwrap();
+
+    log.compact(498).unwrap();
+    log.append(&[], Some(&hard_state(1, 11, 500))).unwrap();
+    let size = log.size_bytes();
+    log.purge().unwrap();
+    assert!(log.size_bytes() < size);
+    drop(log);
+
+    let log = fixture.open_alone(&ring()).unwrap();
+    assert_eq!(log.hard_state(), hard_state(1, 11, 500));
+    assert_eq!(log.marker("name").unwrap().unwrap(), "text");
+    assert_entries(&log, &entries(499..=500, 1));
+}
+
+#[test]
+fn entry_opens_neither_in_another_log_nor_with_another_type() {
+    let fixtures = [Fixture::new(), Fixture::new()];
+    let [log, other] = fixtures.each_ref().map(|fixture| fixture.log_alone(1));
+    let sealed = log.read_entry(1).unwrap();
+    log.unseal(&mut sealed.clone()).unwrap();
+
+    assert!(other.unseal(&mut sealed.clone()).is_err());
+    let mut retyped = Entry {
+        entry_type: raft::eraftpb::EntryType::EntryConfChange,
+        ..sealed
+    };
+    assert!(log.unseal(&mut retyped).is_err());
+}
+
+#[test]
+fn unreadable_entry_is_reported_without_hiding_the_others() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(1);
+    let mut batch = LogBatch::default();
+    let unsealed = [entry(2, 1)];
+    batch.add_entries::<EntryFormat>(GROUP, &unsealed).unwrap();
+    log.write(batch, "damage").unwrap();
+    log.last.index = 2;
+    log.append(&[entry(3, 1)], None).unwrap();
+
+    let read = Vec::from_iter(log.read_each(1..=4).map(|(_, entry)| entry.ok()));
+    assert_eq!(read, [Some(entry(1, 1)), None, Some(entry(3, 1)), None]);
+    let (index, error) = log.verify(0).unwrap_err();
+    assert_eq!((index, error.kind()), (2, FailureKind::Corruption));
+    log.verify(3).unwrap();
+}
+
+#[test]
+fn reseal_rewrites_all_entries_or_none() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(9);
+    let new = Dek::generate().unwrap();
+    let both = DekRing::new(new.clone(), vec![ring().current().clone()]);
+
+    // Rewriting only the entries that fit into a batch would truncate the others.
+    assert_eq!(log.rewrite_entries(LogBatch::default(), 200).unwrap(), None);
+    assert_entries(&log, &entries(1..=9, 1));
+
+    // A log that fits is not compacted.
+    assert_eq!(log.reseal(both, &[5]).unwrap(), Some(9));
+    assert_eq!(log.last_entry_key_id(), new.id().ok());
+    drop(log);
+    let log = fixture.open_alone(&DekRing::single(new)).unwrap();
+    assert_entries(&log, &entries(1..=9, 1));
+    assert!(log.marker(RESEALED_MARKER).unwrap().is_some());
+}
+
+#[test]
+fn log_that_is_too_large_to_rewrite_is_kept_or_compacted_as_little_as_possible() {
+    let fixture = Fixture::new();
+    let mut log = fixture.log_alone(1);
+    let large = Entry {
+        data: vec![0; STARTUP_REWRITE_BYTES_MAX as usize].into(),
+        ..entry(2, 1)
+    };
+    log.append(&[large, entry(3, 1)], None).unwrap();
+    assert_eq!(log.reseal(ring(), &[]).unwrap(), None);
+    drop(log);
+    assert!(!RaftLog::rewrite_files(&fixture.dir(), &ring()).unwrap());
+
+    let mut log = fixture.open_alone(&ring()).unwrap();
+    assert_eq!((log.first_index(), log.last_index()), (1, 3));
+    assert_eq!(log.reseal(ring(), &[2, 3]).unwrap(), Some(1));
+    assert_entries(&log, &[entry(3, 1)]);
+}
+
+/// A gap in the file numbers would look like a lost file.
+#[test]
+fn old_files_are_removed_durably_one_at_a_time() {
+    let temp = tempfile::TempDir::with_suffix("-log").unwrap();
+    let newest = "0000000000000002.raftlog";
+    for name in [
+        "0000000000000001.raftlog",
+        "0000000000000001.rewrite",
+        newest,
+    ] {
+        std::fs::write(temp.path().join(name), "").unwrap();
+    }
+
+    assert_syncs(&["-log", "-log"], || remove_all_but_newest(temp.path())).unwrap();
+    let left = crate::storage::dir::files::children(temp.path()).unwrap();
+    assert_eq!(left, [temp.path().join(newest)]);
 }
 
 fn resident_bytes() -> u64 {

@@ -258,4 +258,44 @@ mod tests {
             assert_eq!(failure(), FailureKind::Corruption);
         }
     }
+
+    #[test]
+    fn failed_background_write_is_reported_and_repeated_in_the_same_slot() {
+        type Write = fn(&mut WatermarkFile, Watermark) -> Result<(), StateDirError>;
+        let rows: [(&str, Write, bool); 2] = [
+            ("write", WatermarkFile::write, false),
+            ("advance", WatermarkFile::advance, true),
+        ];
+        for (name, write, reports_failure) in rows {
+            let temp = tempfile::tempdir().unwrap();
+            let path = temp.path().join("MARK");
+            let mut file = WatermarkFile::create(&path, watermark(0)).unwrap();
+
+            // A write through a read-only handle fails.
+            let writable = std::mem::replace(&mut file.file, File::open(&path).unwrap());
+            file.advance(watermark(5)).unwrap();
+            while !file.background_write.as_ref().unwrap().is_finished() {
+                thread::yield_now();
+            }
+            file.file = writable;
+
+            let result = write(&mut file, watermark(5));
+            assert_eq!(result.is_err(), reports_failure, "{name}");
+            drop(file);
+            let slots = read_intact_slots(&File::open(&path).unwrap()).unwrap();
+            assert_eq!(slots, [(2, watermark(5)), (1, watermark(0))], "{name}");
+        }
+    }
+
+    #[test]
+    fn background_writes_alternate_between_the_slots() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("MARK");
+        let mut file = WatermarkFile::create(&path, watermark(0)).unwrap();
+        file.advance(watermark(1)).unwrap();
+        file.write(watermark(2)).unwrap();
+
+        let slots = read_intact_slots(&File::open(&path).unwrap()).unwrap();
+        assert_eq!(slots, [(2, watermark(1)), (3, watermark(2))]);
+    }
 }
