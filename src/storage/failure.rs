@@ -79,3 +79,66 @@ fn strerror(errno: Errno) -> String {
         .unwrap_or_default()
         .to_owned()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use FailureKind::{Corruption, Inaccessible, NoSpace};
+
+    /// Only corrupt data is replaced, so no passing fault may count as corruption.
+    #[test]
+    fn os_error_has_the_same_kind_from_every_source() {
+        for (errno, expected) in [
+            (Errno::NOSPC, NoSpace),
+            (Errno::DQUOT, NoSpace),
+            (Errno::IO, Corruption),
+            (Errno::NOENT, Corruption),
+            (Errno::BADMSG, Corruption),
+            (Errno::UCLEAN, Corruption),
+            (Errno::ACCESS, Inaccessible),
+            (Errno::MFILE, Inaccessible),
+            (Errno::ROFS, Inaccessible),
+        ] {
+            let status = format!("IO error: While reading: 000009.sst: {}", strerror(errno));
+            let kinds = [
+                FailureKind::of_io(&errno.into()),
+                FailureKind::of_rocksdb(&status),
+                FailureKind::of_raft_engine(&raft_engine::Error::Io(errno.into())),
+            ];
+            assert_eq!(kinds, [expected; 3], "{errno}");
+        }
+    }
+
+    #[test]
+    fn only_errors_about_the_data_count_as_corruption() {
+        for (status, expected) in [
+            ("Corruption: block checksum mismatch", Corruption),
+            ("Invalid argument: Column family not found", Corruption),
+            ("NotFound: ", Corruption),
+            ("Not implemented: unsupported compression", Corruption),
+            ("Resource busy: ", Inaccessible),
+        ] {
+            assert_eq!(FailureKind::of_rocksdb(status), expected, "{status}");
+        }
+
+        for (error, expected) in [
+            (raft_engine::Error::Corruption("".into()), Corruption),
+            (raft_engine::Error::InvalidArgument("".into()), Corruption),
+            (raft_engine::Error::Full, Inaccessible),
+        ] {
+            assert_eq!(FailureKind::of_raft_engine(&error), expected, "{error}");
+        }
+    }
+
+    #[test]
+    fn rocksdb_resumes_only_after_a_flush_has_found_the_disk_full() {
+        for (file, errno, resumes) in [
+            ("000009.sst", Errno::NOSPC, true),
+            ("000009.log", Errno::NOSPC, false),
+            ("000009.sst", Errno::DQUOT, false),
+        ] {
+            let error = format!("IO error: While appending: {file}: {}", strerror(errno));
+            assert_eq!(rocksdb_resumes_after(&error), resumes, "{error}");
+        }
+    }
+}

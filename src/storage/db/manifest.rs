@@ -82,3 +82,101 @@ pub(super) fn is_complete(manifest: &Path) -> io::Result<bool> {
     let report = record_file::verify(manifest)?;
     Ok(report.is_intact() && !report.has_zeroed_records)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testutil::syncs::assert_syncs;
+
+    /// Returns a manifest of three records of 10 bytes.
+    fn records() -> Vec<u8> {
+        let mut content = Vec::new();
+        for _ in 0..3 {
+            record_file::append(&mut content, b"abc");
+        }
+        content
+    }
+
+    #[test]
+    fn current_must_name_a_manifest() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = temp.path().join("CURRENT");
+        for text in [
+            "",
+            "MANIFEST-5",
+            "MANIFEST-\n",
+            "MANIFEST-5/../x\n",
+            "OPTIONS-5\n",
+        ] {
+            fs::write(&file, text).unwrap();
+            let error = current(temp.path()).expect_err(text);
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{text}");
+            assert_eq!(find_damaged(temp.path()).as_ref(), Some(&file), "{text}");
+        }
+    }
+
+    #[test]
+    fn manifest_is_truncated_if_its_readable_part_was_longer() {
+        let temp = tempfile::TempDir::with_suffix("-db").unwrap();
+        let database = temp.path();
+        let install = |name: &str, content: &[u8]| {
+            fs::write(database.join("CURRENT"), format!("{name}\n")).unwrap();
+            fs::write(database.join(name), content).unwrap();
+        };
+        let flipped = |at: usize| {
+            let mut content = records();
+            content[at] ^= 1;
+            content
+        };
+        install("MANIFEST-5", &records());
+        let order = ["MANIFEST-5", ".tmp-OPENED", "-db"];
+        assert_syncs(&order, || record_length(database)).unwrap();
+
+        let (cut, torn_addition) = (records()[..20].to_vec(), [records(), vec![1; 9]].concat());
+        for (case, name, content, expected) in [
+            ("unchanged", "MANIFEST-5", records(), "intact"),
+            (
+                "cut between records",
+                "MANIFEST-5",
+                cut.clone(),
+                "truncated",
+            ),
+            (
+                "corrupt first record",
+                "MANIFEST-5",
+                flipped(8),
+                "truncated",
+            ),
+            (
+                "corrupt last record",
+                "MANIFEST-5",
+                flipped(28),
+                "truncated",
+            ),
+            ("torn later record", "MANIFEST-5", torn_addition, "damaged"),
+            ("shorter successor", "MANIFEST-6", cut, "intact"),
+        ] {
+            install(name, &content);
+            let found = match (find_truncated(database), find_damaged(database)) {
+                (None, None) => "intact",
+                (None, Some(_)) => "damaged",
+                (Some(_), Some(_)) => "truncated",
+                (Some(_), None) => "truncated but not damaged",
+            };
+            assert_eq!(found, expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn manifest_with_a_torn_or_zeroed_record_is_incomplete() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (case, tail, expected) in [
+            ("intact", &[][..], true),
+            ("torn", &[1; 10], false),
+            ("zeroed", &[0; 10], false),
+        ] {
+            fs::write(&file, [&records(), tail].concat()).unwrap();
+            assert_eq!(is_complete(file.path()).unwrap(), expected, "{case}");
+        }
+    }
+}

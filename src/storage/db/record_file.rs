@@ -128,3 +128,47 @@ fn checksum(kind: u8, data: &[u8]) -> u32 {
     // RocksDB masks the CRC, which keeps checksums over embedded CRCs strong.
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report_of(content: &[u8]) -> RecordReport {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, content).unwrap();
+        verify(file.path()).unwrap()
+    }
+
+    #[test]
+    fn writes_are_split_at_the_ends_of_blocks() {
+        // The first write leaves no room for a header, and the second takes three blocks.
+        let mut content = Vec::new();
+        append(&mut content, &[1; BLOCK_BYTES - HEADER_BYTES - 3]);
+        append(&mut content, &vec![1; 2 * BLOCK_BYTES]);
+
+        let kind_of_first = |block: &[u8]| block[HEADER_BYTES - 1];
+        let kinds = Vec::from_iter(content.chunks(BLOCK_BYTES).map(kind_of_first));
+        assert_eq!(kinds, Vec::from_iter(TYPES));
+        let report = report_of(&content);
+        assert!(report.is_intact() && report.records == 4, "{report:?}");
+    }
+
+    #[test]
+    fn unreadable_record_is_torn_only_if_none_follows() {
+        // Two records of 10 bytes each.
+        let mut intact = Vec::new();
+        append(&mut intact, b"one");
+        append(&mut intact, b"two");
+
+        for (at, corruptions, torn_tail) in [(8, vec![0], None), (18, vec![], Some(10))] {
+            let mut content = intact.clone();
+            content[at] ^= 1;
+            let report = report_of(&content);
+            assert!(!report.is_intact(), "byte {at}");
+            assert_eq!(
+                (report.corruptions, report.torn_tail),
+                (corruptions, torn_tail)
+            );
+        }
+    }
+}

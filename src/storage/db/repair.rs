@@ -204,3 +204,76 @@ impl<'a> TableEntry<'a> {
         Some(batch)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A lost deletion would bring its object back, and an invented one would remove it.
+    #[test]
+    fn only_plausible_entries_of_a_damaged_table_are_kept() {
+        let family_of: FamilyOfKey = |key| (key == b"row").then_some(ColumnFamily::Obj);
+        for (case, key, sequence, kind, value, expected) in [
+            ("put", "row", 7, TABLE_PUT, "value", Some((7, BATCH_PUT))),
+            (
+                "deletion",
+                "row",
+                7,
+                TABLE_DELETE,
+                "",
+                Some((7, BATCH_DELETE)),
+            ),
+            (
+                "oldest put",
+                "row",
+                0,
+                TABLE_PUT,
+                "value",
+                Some((1, BATCH_PUT)),
+            ),
+            ("unknown key", "other", 7, TABLE_PUT, "value", None),
+            (
+                "huge sequence",
+                "row",
+                SEQUENCE_MAX,
+                TABLE_PUT,
+                "value",
+                None,
+            ),
+            ("empty put", "row", 7, TABLE_PUT, "", None),
+            (
+                "deletion with a value",
+                "row",
+                7,
+                TABLE_DELETE,
+                "value",
+                None,
+            ),
+            ("unknown type", "row", 7, 9, "value", None),
+        ] {
+            let trailer = (sequence << 8 | u64::from(kind)).to_le_bytes();
+            let entry = TableEntry {
+                key: [key.as_bytes(), &trailer].concat(),
+                value: value.as_bytes(),
+            };
+
+            // A batch starts with its sequence number, a count of 4 bytes and the entry's type.
+            let found = entry.to_batch(family_of).map(|batch| (batch[0], batch[12]));
+            assert_eq!(found, expected, "{case}");
+        }
+    }
+
+    /// A salvage would otherwise drop the rows of a file that is merely inaccessible.
+    #[test]
+    fn repair_fails_on_a_file_that_it_cannot_access() {
+        for name in ["000009.sst", "000009.log"] {
+            let temp = tempfile::tempdir().unwrap();
+            let [source, copy] = ["source", "copy"].map(|name| temp.path().join(name));
+            create_dir(&source).unwrap();
+            symlink(name, source.join(name)).unwrap();
+
+            let error = repair_copy(&source, &copy, |_| None).expect_err(name);
+            assert_eq!(error.kind(), FailureKind::Inaccessible, "{error}");
+        }
+    }
+}

@@ -4,6 +4,7 @@ use super::*;
 use crate::storage::crypto::seal::{Dek, SealError};
 use crate::storage::dir::quarantine::copy_files;
 use crate::storage::testutil::ring;
+use crate::testutil::syncs::assert_syncs;
 
 fn keys(rows: &mut Rows<'_>) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
@@ -544,4 +545,163 @@ fn space_is_not_reclaimed_without_room_for_the_compaction() {
 
     drop(full);
     assert!(db.reclaim_space(&|| false).unwrap());
+}
+
+fn set_applied(db: &Db, index: u64) {
+    let mut changes = db.changes();
+    let position = LogPosition { index, term: 1 };
+    changes.put_record(meta::APPLIED, &position).unwrap();
+    changes.commit().unwrap();
+}
+
+#[test]
+fn log_keeps_the_unflushed_entries_if_the_disk_has_no_room_for_a_flush() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
+    set_applied(&db, 4);
+    assert_eq!(db.flush_for_log_compaction().unwrap(), 4);
+    set_applied(&db, 5);
+
+    // A sparse file stands for a WAL that is as large as the free space.
+    let wal = std::fs::File::create(path.join("sparse.log")).unwrap();
+    wal.set_len(state_dir::free_bytes(&path).unwrap()).unwrap();
+    assert_eq!(db.flush_for_log_compaction().unwrap(), 4);
+    assert_eq!(db.read_flushed_index().unwrap(), 4);
+}
+
+#[test]
+fn nothing_is_written_after_a_failed_append_to_the_wal() {
+    let temp = tempfile::tempdir().unwrap();
+    let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
+
+    // Only RocksDB creates its errors, and this one names the path that does not open.
+    let fail_in = |file: &str| {
+        let path = temp.path().join(format!("{file}: "));
+        let open = |_: &DB, _| DB::open_for_read_only(&Default::default(), path, false).map(drop);
+        db.changes().write(open).unwrap_err();
+    };
+    fail_in("000009.sst");
+    put(&db, ColumnFamily::Obj, b"key", b"value");
+    assert_eq!(
+        db.check_batches().unwrap(),
+        2,
+        "a failed batch has no number"
+    );
+
+    fail_in("000009.log");
+    assert!(db.changes().commit().is_err());
+    assert!(db.sync_wal().is_err());
+    assert!(db.flush().is_err());
+    assert!(db.checkpoint(&temp.path().join("copy")).is_err());
+}
+
+#[test]
+fn lost_batch_in_the_table_files_is_corruption() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
+    *db.last_batch.lock() += 1;
+    put(&db, ColumnFamily::Obj, b"key", b"after the gap");
+    db.flush().unwrap();
+    drop(db);
+
+    let probed = Db::probe(&path, &ring(), &DbOptions::default());
+    let error = probed.err().unwrap();
+    assert!(matches!(error, DbError::LostWrites(_)), "{error}");
+    assert_eq!(error.kind(), FailureKind::Corruption);
+}
+
+#[test]
+fn writes_that_the_raft_log_cannot_repeat_are_synced() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let create = || Db::create(&path, &ring(), &DbOptions::default());
+    let db = assert_syncs(&[".log", SALT_FILE, "db"], create).unwrap();
+    assert_syncs(&[".log"], || db.set_keys(ring())).unwrap();
+    put(&db, ColumnFamily::Meta, meta::INSTALLING, b"");
+    assert_syncs(&[".log"], || db.finish_install()).unwrap();
+    assert_eq!(db.get(ColumnFamily::Meta, meta::INSTALLING).unwrap(), None);
+
+    put(&db, ColumnFamily::Obj, b"key", b"value");
+    assert_syncs(&[".log"], || drop(db));
+    assert_syncs(&["db"], || remove_wal(&path)).unwrap();
+}
+
+#[test]
+fn existing_database_is_not_created_again_and_repairs_its_copy_of_the_salt() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    drop(Db::create(&path, &ring(), &DbOptions::default()).unwrap());
+    let salt = std::fs::read(path.join(SALT_FILE)).unwrap();
+    std::fs::write(path.join(SALT_FILE), "damaged").unwrap();
+
+    assert!(Db::create(&path, &ring(), &DbOptions::default()).is_err());
+    drop(Db::open(&path, &ring(), &DbOptions::default()).unwrap());
+    assert_eq!(std::fs::read(path.join(SALT_FILE)).unwrap(), salt);
+}
+
+#[test]
+fn table_file_is_corrupt_only_if_it_is_in_use_and_damaged() {
+    let temp = tempfile::tempdir().unwrap();
+    let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
+    db.flush().unwrap();
+    let file = db.table_files().unwrap().remove(0);
+
+    let compacted = TableFile {
+        path: temp.path().join("deleted.sst"),
+        ..file.clone()
+    };
+    db.verify_table(&compacted).unwrap();
+
+    // A link to itself fails to open with an error that says nothing about the data.
+    std::fs::remove_file(&file.path).unwrap();
+    std::os::unix::fs::symlink(&file.path, &file.path).unwrap();
+    let error = db.verify_table(&file).unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Inaccessible);
+    assert_eq!(db.corruption(), None);
+}
+
+#[test]
+fn manifest_that_lacks_the_last_flush_fails_verification() {
+    let temp = tempfile::tempdir().unwrap();
+    let db = Db::create(&temp.path().join("db"), &ring(), &DbOptions::default()).unwrap();
+    let manifest = manifest::current(db.path()).unwrap();
+    let before_flush = std::fs::read(&manifest).unwrap();
+    db.flush().unwrap();
+    db.verify_manifest().unwrap();
+
+    std::fs::write(&manifest, before_flush).unwrap();
+    let error = db.verify_manifest_once().unwrap_err();
+    assert!(matches!(error, DbError::LostWrites(_)), "{error}");
+}
+
+/// Without an applied index, a salvage replays the whole raft log.
+#[test]
+fn only_a_repaired_database_opens_without_its_applied_index() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
+    put(&db, ColumnFamily::Meta, meta::APPLIED, b"");
+    drop(db);
+
+    let error = Db::open(&path, &ring(), &DbOptions::default()).unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Corruption);
+    let db = Db::open_repaired(&path, &ring()).unwrap();
+    assert_eq!(db.applied().unwrap(), LogPosition::default());
+
+    // The copy of the salt must not make another version's rows look readable.
+    let newer = Schema {
+        version: SCHEMA_VERSION + 1,
+        ..db.schema().clone()
+    };
+    put(
+        &db,
+        ColumnFamily::Meta,
+        meta::SCHEMA,
+        &codec::encode(&newer).unwrap(),
+    );
+    drop(db);
+    let error = Db::open_repaired(&path, &ring()).unwrap_err();
+    assert_eq!(error.kind(), FailureKind::Inaccessible);
 }
