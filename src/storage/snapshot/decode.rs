@@ -158,3 +158,62 @@ fn parse_header(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
         Err(error) => Err(corrupt(error)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Encodes the header of a length-delimited field.
+    fn header(field: u32, length: usize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        prost::encoding::encode_key(field, WireType::LengthDelimited, &mut bytes);
+        prost::encoding::encode_varint(length as u64, &mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn malformed_snapshot_is_rejected() {
+        let task = field_of(Table::Task);
+        let store = |length, content: Vec<u8>| [header(FIELD_STORE, length), content].concat();
+        let varint = |field: u32, value| vec![(field << 3) as u8, value];
+        let bad_membership = [header(FIELD_MEMBERSHIP, 1), vec![0xff]].concat();
+
+        for (input, expected) in [
+            (varint(FIELD_VERSION, 1), "unknown version 1"),
+            (header(4, 0), "unknown field 4"),
+            (varint(FIELD_STORE, 0), "unknown field 3"),
+            (store(2, header(11, 0)), "unknown object kind 11"),
+            (store(2, varint(task, 0)), "unknown object kind 4"),
+            (store(2, header(task, 1)), "past the end of the store"),
+            (header(FIELD_MEMBERSHIP, CHUNK_BYTES_MAX + 1), "too large"),
+            (bad_membership, "invalid varint"),
+            (vec![0xff; HEADER_BYTES_MAX], "invalid varint"),
+        ] {
+            let error = Decoder::default().push(&input).expect_err(expected);
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn snapshot_is_complete_only_at_the_end_of_a_top_level_field() {
+        let version = vec![(FIELD_VERSION << 3) as u8, 0];
+        let membership = ClusterSnapshot {
+            removed: vec![3],
+            ..ClusterSnapshot::default()
+        };
+        let encoded = membership.encode_to_vec();
+        let members = [header(FIELD_MEMBERSHIP, encoded.len()), encoded].concat();
+        let empty_task = header(field_of(Table::Task), 0);
+        let store = [header(FIELD_STORE, 4), empty_task.repeat(2)].concat();
+        let input = [&version[..], &members, &store].concat();
+        let ends = [0, version.len(), version.len() + members.len(), input.len()];
+
+        for length in 0..=input.len() {
+            let mut decoder = Decoder::default();
+            for byte in input[..length].chunks(1) {
+                decoder.push(byte).unwrap();
+            }
+            assert_eq!(decoder.finish().is_ok(), ends.contains(&length), "{length}");
+        }
+    }
+}

@@ -778,6 +778,113 @@ async fn unknown_fields_survive_byte_for_byte() {
     assert!(concat_chunks(&again).0 == sent, "the snapshots differ");
 }
 
+/// Creates a receiver whose store is outside its state directory, which is cheaper than a member.
+fn bare_receiver(store: &TestStore) -> (TempDir, Arc<StateDir>, Incoming) {
+    let dir = tempfile::tempdir().unwrap();
+    let state_dir = Arc::new(StateDir::open(dir.path()).unwrap());
+    let incoming = Incoming::new(state_dir.clone(), store.store());
+    (dir, state_dir, incoming)
+}
+
+#[test]
+fn spool_is_private_bounded_and_accepted_durably() {
+    use std::os::unix::fs::MetadataExt as _;
+    let store = TestStore::new();
+    let (_dir, state_dir, incoming) = bare_receiver(&store);
+    let mut spool = incoming.begin(&Default::default()).unwrap();
+    let error = spool.push(&vec![7; CHUNK_BYTES_MAX + 1]).unwrap_err();
+    assert!(matches!(error, SnapshotError::Corrupt(_)), "{error}");
+    spool.push(&[7; 5000]).unwrap();
+    spool.finish().unwrap();
+    assert_eq!(space_needed_to_install(&state_dir), 0);
+
+    assert!(assert_syncs(&["incoming"], || incoming.accept(0, 0)).unwrap());
+    let accepted = state_dir.raft_incoming().join(ACCEPTED);
+    assert_eq!(accepted.metadata().unwrap().mode() & 0o777, FILE_MODE);
+    // The spooled chunk is compressed, but the objects in the database will not be.
+    assert_eq!(space_needed_to_install(&state_dir), 2 * 5000);
+
+    // A corrupt length is rejected before anything is allocated for it.
+    fs::write(&accepted, [0xff; 8]).unwrap();
+    let mut reader = SpoolReader {
+        file: BufReader::new(File::open(&accepted).unwrap()),
+        path: accepted,
+        next_chunk: 0,
+        sealer: store.db().sealer().clone(),
+    };
+    let error = reader.next().unwrap_err().to_string();
+    assert!(error.contains("chunk too large"), "{error}");
+}
+
+#[test]
+fn interrupted_install_removes_its_database_but_keeps_the_snapshot() {
+    let store = TestStore::new();
+    let (_dir, state_dir, incoming) = bare_receiver(&store);
+    let mut spool = incoming
+        .begin(&raftpb::SnapshotMetadata {
+            index: Some(1000),
+            term: Some(3),
+            ..Default::default()
+        })
+        .unwrap();
+    spool.push(&wrap_chunk(&[])).unwrap();
+    spool.finish().unwrap();
+    assert!(incoming.accept(1000, 3).unwrap());
+
+    let error = incoming.install(&|| false).unwrap_err();
+    assert!(matches!(error, SnapshotError::Interrupted), "{error}");
+    assert!(!active::database_path(&state_dir, active::FIRST_NUMBER + 1).exists());
+    assert!(state_dir.raft_incoming().join(ACCEPTED).exists());
+}
+
+#[test]
+fn only_an_invalid_object_makes_a_snapshot_corrupt() {
+    use crate::storage::failure::FailureKind;
+    let disk_error = |kind| load_error(StoreError::Disk(kind, String::new()).into());
+    assert!(disk_error(FailureKind::NoSpace).is_disk_full());
+    let local = disk_error(FailureKind::Corruption);
+    assert!(matches!(local, SnapshotError::Store(_)) && !local.is_disk_full());
+
+    let no_space = || state_dir::require_free(Path::new("/"), u64::MAX).unwrap_err();
+    assert!(SnapshotError::Dir(no_space()).is_disk_full());
+    assert!(SnapshotError::Db(no_space().into()).is_disk_full());
+
+    let invalid = load_error(StoreError::Exist.into());
+    assert!(matches!(invalid, SnapshotError::Corrupt(_)) && !invalid.is_disk_full());
+}
+
+#[tokio::test]
+async fn snapshot_with_a_refused_chunk_or_a_corrupt_row_is_not_sent_in_full() {
+    let store = TestStore::new();
+    for id in ["a", "b"] {
+        let create = |tx: &mut Tx| tx.create(config(id, CHUNK_BYTES / 2));
+        store.update(create).await.unwrap();
+    }
+
+    // The membership and each config have a chunk of their own.
+    for refused in 1..=3 {
+        let mut sent = 0;
+        let is_complete = OutgoingSnapshot::from_store(&store).unwrap().write(|_| {
+            sent += 1;
+            sent != refused
+        });
+        assert!(!is_complete.unwrap(), "chunk {refused}");
+        assert_eq!(sent, refused);
+    }
+
+    // The first key belongs to a table, and the second, which sorts before it, does not.
+    let db = store.db();
+    for key in [[Table::Config as u8, 0], [0, 0]] {
+        let mut changes = db.changes();
+        changes.put(ColumnFamily::Obj, &key, b"not sealed");
+        changes.commit().unwrap();
+        let written = OutgoingSnapshot::from_store(&store)
+            .unwrap()
+            .write(|_| true);
+        assert!(matches!(written, Err(StoreError::Disk(..))), "{key:?}");
+    }
+}
+
 #[cfg(feature = "failpoints")]
 mod failpoints {
     use super::*;
