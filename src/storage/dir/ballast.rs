@@ -83,3 +83,25 @@ pub(crate) fn held_bytes(dir: &StateDir) -> u64 {
 pub(super) fn release(dir: &StateDir) -> bool {
     fs::remove_file(path(dir.path())).is_ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_is_given_up_only_if_space_is_short() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        state_dir::create_dir(&dir.raft()).unwrap();
+
+        // An interrupted allocation is completed.
+        fs::write(path(dir.path()), "short").unwrap();
+        reserve(dir.path());
+        require_space(&dir, 1).unwrap();
+        assert_eq!(held_bytes(&dir), BYTES);
+
+        let error = require_space(&dir, 1 << 62).unwrap_err();
+        assert_eq!(error.kind(), FailureKind::NoSpace);
+        assert_eq!(held_bytes(&dir), 0);
+    }
+}

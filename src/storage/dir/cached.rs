@@ -150,4 +150,37 @@ mod tests {
         assert!(repairs.failed.is_empty() && repairs.repaired.contains(file.path()));
         assert_eq!(fs::read(file.path()).unwrap(), b"{}");
     }
+
+    #[test]
+    fn memory_overrides_a_damaged_or_missing_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = CachedFile::new(temp.path().join("node.json"));
+        assert_eq!(file.read().unwrap(), None);
+        file.write(b"{}".to_vec()).unwrap();
+
+        for damage in [Some("{]"), Some("{"), Some("{}\0"), None] {
+            match damage {
+                Some(content) => fs::write(file.path(), content).unwrap(),
+                None => fs::remove_file(file.path()).unwrap(),
+            }
+            assert_eq!(file.read().unwrap().unwrap(), b"{}", "{damage:?}");
+            file.repair(&mut Repairs::default());
+            assert_eq!(fs::read(file.path()).unwrap(), b"{}", "{damage:?}");
+        }
+    }
+
+    #[test]
+    fn inaccessible_file_is_replaced_by_a_write_but_not_by_a_repair() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = CachedFile::new(temp.path().join("node.json"));
+        std::os::unix::fs::symlink(file.path(), file.path()).unwrap();
+
+        Repairs::default().repair(file.path(), b"{}", MODE);
+        assert!(file.path().is_symlink());
+
+        file.write(b"{}".to_vec()).unwrap();
+        assert_eq!(fs::read(file.path()).unwrap(), b"{}");
+        let mode = std::os::unix::fs::MetadataExt::mode(&file.path().metadata().unwrap());
+        assert_eq!(mode & 0o777, 0o600);
+    }
 }

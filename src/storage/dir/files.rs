@@ -171,4 +171,26 @@ mod tests {
         assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 2);
         assert!(replace(Path::new("/"), b"", 0o600).is_err());
     }
+
+    #[test]
+    fn new_files_and_directories_get_their_mode_and_existing_ones_are_kept() {
+        let temp = tempfile::tempdir().unwrap();
+        let [file, directory] = ["file", "directory"].map(|name| temp.path().join(name));
+
+        // Any usual umask would narrow these modes.
+        create_new(&file, 0o666).unwrap();
+        create_directory(&directory, 0o777).unwrap();
+        assert!(create_new(&file, 0o600).is_err());
+        create_directory(&directory, 0o700).unwrap();
+
+        let modes = [file, directory].map(|path| path.metadata().unwrap().mode() & 0o777);
+        assert_eq!(modes, [0o666, 0o777]);
+    }
+
+    #[test]
+    fn inaccessible_file_does_not_count_as_missing() {
+        let failure = |kind: io::ErrorKind| if_exists::<()>(Err(kind.into()));
+        assert_eq!(failure(io::ErrorKind::NotFound).unwrap(), None);
+        assert!(failure(io::ErrorKind::PermissionDenied).is_err());
+    }
 }

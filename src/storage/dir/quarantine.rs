@@ -400,4 +400,106 @@ mod tests {
             assert_eq!(foreign_entries(&dir), [dir.raft().join("notes")]);
         }
     }
+
+    #[test]
+    fn only_names_of_copies_may_be_erased() {
+        for (name, is_copy) in [
+            ("raft-2001-01-01T000000.0Z", true),
+            ("node-2001-01-01T000000.0Z.partial", true),
+            ("removed-2001-01-01T000000.0Z", true),
+            ("mine-2001-01-01T000000.0Z", false),
+            ("raft-2001-01-01T000000.0Z.keep", false),
+            ("raft-XYZ", false),
+            (ERASING, false),
+        ] {
+            assert_eq!(time_of(Path::new(name)).is_some(), is_copy, "{name}");
+        }
+    }
+
+    #[test]
+    fn new_copy_is_kept_after_the_clock_was_set_back() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let [newest, newer, oldest] =
+            ["raft-9003Z", "raft-9002Z", "raft-9001Z"].map(|name| dir.quarantine().join(name));
+        for copy in [&newest, &newer, &oldest] {
+            create_dir(copy).unwrap();
+        }
+
+        populate(&dir);
+        let copy = create(&dir, Scope::RaftData).unwrap();
+        assert_eq!(list(&dir.quarantine()).unwrap(), [newest, newer, copy]);
+        assert!(dir.certificates().join("key").exists());
+    }
+
+    #[test]
+    fn interrupted_erasure_is_finished_without_following_links() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        populate(&dir);
+        let doomed = dir.quarantine().join(ERASING);
+        create_dir(&doomed).unwrap();
+        symlink(dir.raft(), doomed.join("link")).unwrap();
+
+        resume(&dir).unwrap();
+        assert!(!doomed.exists());
+        assert_complete(dir.path());
+    }
+
+    #[test]
+    fn interrupted_move_is_finished_before_the_node_is_erased_or_moved_again() {
+        type Step = fn(&StateDir) -> Result<(), StateDirError>;
+        for step in [erase_node as Step, erase_raft_data] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = StateDir::open(temp.path()).unwrap();
+            populate(&dir);
+            create_dir(&dir.quarantine().join("raft-1.0Z.partial")).unwrap();
+
+            step(&dir).unwrap();
+            assert_complete(&dir.quarantine().join("raft-1.0Z"));
+        }
+    }
+
+    #[test]
+    fn erased_node_keeps_nothing_for_its_next_cluster() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        populate(&dir);
+        create_dir(&dir.worker()).unwrap();
+        fs::write(dir.raft().join(ballast::FILE_NAME), "").unwrap();
+        let cached = [dir.settings(), dir.manager_list()];
+        for file in cached {
+            file.write(b"{}".to_vec()).unwrap();
+        }
+        create_dir(&dir.safety()).unwrap();
+        for marker in [
+            Marker::JoinPending,
+            Marker::Aborted,
+            Marker::BackupCommand,
+            Marker::BackupDirectories,
+            Marker::BackupMirror,
+            Marker::SealBackups,
+            Marker::Fence,
+        ] {
+            fs::write(marker.path(&dir), "").unwrap();
+        }
+
+        erase_node(&dir).unwrap();
+        assert_eq!(children(dir.path()).unwrap(), [dir.path().join("LOCK")]);
+        assert_eq!(cached.map(|file| file.read().unwrap()), [None, None]);
+    }
+
+    /// A link that moved with its directory would leave the data outside the copy.
+    #[test]
+    fn data_behind_a_nested_link_is_moved_into_the_copy() {
+        let [temp, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let dir = StateDir::open(temp.path()).unwrap();
+        create_dir(&dir.raft_db()).unwrap();
+        symlink(disk.path(), dir.raft_db().join("1")).unwrap();
+        populate(&dir);
+
+        let copy = create(&dir, Scope::RaftData).unwrap();
+        assert_eq!(fs::read_dir(&disk).unwrap().count(), 0);
+        assert_complete(&copy);
+    }
 }

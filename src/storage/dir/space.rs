@@ -111,3 +111,24 @@ impl Unit {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scarcer_resource_limits_the_usable_space() {
+        for (inodes, usable_mib, unit) in [
+            (None, 100, Unit::Mebibytes),
+            (Some(500), 100, Unit::Mebibytes),
+            (Some(5), 5, Unit::Inodes),
+        ] {
+            let free = FreeSpace {
+                bytes: 100 << 20,
+                inodes,
+                overdrawn_bytes: 0,
+            };
+            assert_eq!((free.usable_bytes() >> 20, free.unit()), (usable_mib, unit));
+        }
+    }
+}

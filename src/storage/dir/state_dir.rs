@@ -653,4 +653,52 @@ mod tests {
         ));
         assert!(!missing.exists());
     }
+
+    #[test]
+    fn every_subdirectory_is_checked_for_a_dangling_link() {
+        for name in [
+            "certificates",
+            "safety",
+            "raft/log",
+            "raft/db",
+            "raft/incoming",
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = StateDir::open(temp.path()).unwrap();
+            fs::create_dir(dir.raft()).unwrap();
+            let disk = temp.path().join("disk");
+            std::os::unix::fs::symlink(&disk, temp.path().join(name)).unwrap();
+            assert!(dir.check_links().is_err(), "{name}");
+
+            fs::create_dir(disk).unwrap();
+            dir.check_links().unwrap();
+        }
+    }
+
+    #[test]
+    fn one_entry_is_enough_to_recognize_raft_data_or_to_rule_out_a_backup() {
+        for (name, backup, raft_data) in [
+            ("raft/FORMAT", true, true),
+            ("raft/MARK", false, true),
+            ("raft/log", false, false),
+            ("LOCK", false, false),
+        ] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = StateDir::open_shared(temp.path()).unwrap();
+            assert!(!is_backup(dir.path()));
+            fs::create_dir_all(dir.raft_db()).unwrap();
+            fs::write(dir.path().join(name), "").unwrap();
+
+            assert_eq!(is_backup(dir.path()), backup, "{name}");
+            assert_eq!(dir.has_raft_data(), raft_data, "{name}");
+        }
+    }
+
+    #[test]
+    fn mistyped_directory_is_not_created() {
+        let temp = tempfile::tempdir().unwrap();
+        let missing = temp.path().join("missing");
+        assert!(StateDir::open_existing(&missing).is_err());
+        assert!(!missing.exists());
+    }
 }

@@ -131,3 +131,45 @@ fn lack_of_space_is_reported() {
     let error = state_dir::require_free(temp.path(), 1 << 62).unwrap_err();
     assert!(matches!(error, StateDirError::NoSpace { .. }), "{error}");
 }
+
+#[test]
+fn staging_refuses_a_file_and_spares_foreign_entries_of_an_interrupted_attempt() {
+    let temp = tempfile::tempdir().unwrap();
+    let notes = temp.path().join("notes");
+    fs::write(&notes, "").unwrap();
+    fs::create_dir(temp.path().join(RESTORE_STAGING)).unwrap();
+
+    let error = Staging::check(&notes, RESTORE_STAGING).unwrap_err();
+    assert!(matches!(error, StateDirError::Unsuitable { .. }), "{error}");
+    let error = Staging::check(temp.path(), RESTORE_STAGING).unwrap_err();
+    assert!(matches!(error, StateDirError::NotEmpty { .. }), "{error}");
+}
+
+#[test]
+fn abandoned_staging_removes_only_what_it_has_created() {
+    let temp = tempfile::tempdir().unwrap();
+    let [new, empty, idle] = ["new", "empty", "idle"].map(|name| temp.path().join(name));
+    fs::create_dir(&empty).unwrap();
+    fs::create_dir_all(idle.join("quarantine")).unwrap();
+
+    for (target, entries_left) in [(new, None), (empty, Some(0)), (idle, Some(1))] {
+        let staging = Staging::begin(&target, RESTORE_STAGING).unwrap();
+        write_state(staging.path(), "partial");
+        // A commit that failed halfway has moved this file up.
+        fs::write(target.join("state.json"), "").unwrap();
+        drop(staging);
+
+        let entries = fs::read_dir(&target).ok().map(Iterator::count);
+        assert_eq!(entries, entries_left, "{}", target.display());
+    }
+}
+
+#[test]
+fn unfinished_import_is_not_opened() {
+    let temp = tempfile::tempdir().unwrap();
+    drop(StateDir::open(temp.path()).unwrap());
+    fs::create_dir(temp.path().join(state_dir::IMPORT_STAGING)).unwrap();
+
+    let error = StateDir::open(temp.path()).unwrap_err();
+    assert!(matches!(error, StateDirError::Interrupted(_)), "{error}");
+}
