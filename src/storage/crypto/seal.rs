@@ -757,6 +757,63 @@ mod tests {
         assert_ne!(hash, hasher.hash(&[8, 1], b"webs"));
     }
 
+    #[test]
+    fn nonces_salts_and_generated_keys_do_not_repeat() {
+        let sealer = sealer(&Dek::generate().unwrap());
+        let count = 2 * NONCE_BATCH + 1;
+        let sealed = (0..count).map(|_| sealer.seal(&[], b"", b"same").unwrap());
+        assert_eq!(
+            std::collections::HashSet::<_>::from_iter(sealed).len(),
+            count
+        );
+
+        assert_ne!(new_salt(), new_salt());
+        assert_ne!(Dek::generate().unwrap().id(), Dek::generate().unwrap().id());
+        assert_ne!(IndexHasher::generate_key(), IndexHasher::generate_key());
+    }
+
+    #[test]
+    fn each_generation_has_its_own_key() {
+        let dek = Dek::generate().unwrap();
+        let tag = |generation| {
+            let key = derive_key(&dek, b"salt", "rows", generation).unwrap();
+            let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
+            let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut []);
+            tag.unwrap().as_ref().to_vec()
+        };
+        assert_ne!(tag([0; 4]), tag([1; 4]));
+    }
+
+    #[test]
+    fn short_unknown_and_oversized_values_are_rejected() {
+        let sealer = sealer(&Dek::generate().unwrap());
+        let sealed = sealer.seal(&[], b"", b"").unwrap();
+        let unknown_format = [&[FORMAT_LZ4 + 1], &sealed[1..]].concat();
+        for value in [&sealed[..sealed.len() - 1], &unknown_format] {
+            assert!(matches!(Sealer::peek(0, value), Err(SealError::Format(_))));
+        }
+
+        let (bytes, max) = (BODY_BYTES_MAX + 1, BODY_BYTES_MAX);
+        let too_large = Err(SealError::TooLarge { bytes, max });
+        assert_eq!(sealer.seal(&[], b"", &vec![0; bytes]), too_large);
+
+        // LZ4 itself rejects a length of more than 255 times that of the block.
+        let block = [&(bytes as u32).to_le_bytes()[..], &vec![0; bytes / 200]].concat();
+        assert_eq!(decompress(&block), too_large);
+    }
+
+    #[test]
+    fn ring_keeps_its_order_in_bytes_and_rejects_a_partial_key() {
+        let ring = DekRing::new(Dek::generate().unwrap(), vec![Dek::generate().unwrap()]);
+        let bytes = ring.to_bytes();
+        let parsed = DekRing::from_bytes(&bytes).unwrap();
+        assert_eq!(parsed.format_ids(), ring.format_ids());
+
+        for length in [0, DEK_BYTES - 1, DEK_BYTES + 1] {
+            assert!(DekRing::from_bytes(&bytes[..length]).is_err(), "{length}");
+        }
+    }
+
     proptest! {
         #[test]
         fn garbage_never_opens_or_panics(bytes in proptest::collection::vec(any::<u8>(), 0..120)) {

@@ -1,15 +1,19 @@
 //! Modified or swapped rows are reported on first read and never served.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::support::*;
 use crate::api::types::*;
 use crate::storage::crypto::seal::{Dek, DekRing};
-use crate::storage::db::ColumnFamily;
-use crate::storage::dek_rotation::{KeyHolder, LogKeys, RotationError, rotate};
-use crate::storage::tables::keys;
-use crate::storage::testutil::{TestStore, ring};
-use crate::storage::{By, Interest, StoreError, Table};
+use crate::storage::db::{ColumnFamily, meta};
+use crate::storage::dek_rotation::{KeyHolder, LogKeys, Phase, RotationError, rotate};
+use crate::storage::failure::FailureKind;
+use crate::storage::tables::{auxiliary, keys, rows};
+use crate::storage::testutil::{FullDisk, TestStore, ring};
+use crate::storage::{
+    AnyObject, By, Interest, Membership, Payload, Source, Store, StoreError, Table, Tx,
+};
 
 fn row(store: &TestStore, id: &str) -> Vec<u8> {
     let key = keys::row(Table::Service, id);
@@ -151,6 +155,191 @@ async fn view_that_outlives_its_data_key_is_not_corruption() {
     }
     assert!(old_view.get::<Service>("a").is_err());
     assert_eq!(store.db().corruption(), None);
+}
+
+/// An empty membership or a missing name would let the manager go on with the wrong state.
+#[tokio::test]
+async fn store_with_a_corrupt_membership_or_summary_does_not_open() {
+    let store = TestStore::new();
+    let stored = create(&store, service("a", "name-a")).await;
+    let names = auxiliary::names_key(&AnyObject::Service(stored));
+    let service_tasks = auxiliary::sealed_prefixes().last().unwrap();
+    let db = store.db();
+
+    for (family, key) in [
+        (ColumnFamily::Meta, meta::MEMBERSHIP),
+        (ColumnFamily::Meta, meta::COUNTS),
+        (ColumnFamily::Idx, &names),
+        (ColumnFamily::Idx, &service_tasks),
+    ] {
+        Store::open(db.clone()).unwrap();
+        let mut changes = db.changes();
+        changes.put(family, key, &[]);
+        changes.commit().unwrap();
+
+        let error = Store::open(db.clone()).err().unwrap();
+        assert!(
+            matches!(error, StoreError::Disk(FailureKind::Corruption, _)),
+            "{error}"
+        );
+        let mut changes = db.changes();
+        changes.delete(family, key);
+        changes.commit().unwrap();
+    }
+    assert!(db.corruption().unwrap().contains("the membership"));
+
+    // An index entry has no value.
+    let index_entry = [Table::Task as u8, keys::Index::Node as u8];
+    assert!(auxiliary::verify(&db, &index_entry, b"value").is_err());
+}
+
+#[tokio::test]
+async fn authentic_row_with_a_wrong_length_or_an_undecodable_object_is_reported() {
+    let key = keys::row(Table::Service, "b");
+    let with_wrong_length = |store: &TestStore| {
+        let header = [1; rows::HEADER_BYTES];
+        let sealed = store.db().sealer().seal(&[b"obj", &key], &header, b"");
+        put_row(store, "b", &sealed.unwrap());
+    };
+    let undecodable = |store: &TestStore| {
+        let db = store.db();
+        let mut changes = db.changes();
+        rows::put(&mut changes, &key, 1, &[0xff]).unwrap();
+        changes.commit().unwrap();
+    };
+
+    for tamper in [&with_wrong_length as &dyn Fn(&TestStore), &undecodable] {
+        let store = TestStore::new();
+        tamper(&store);
+        store.refresh_view();
+        // A search must not take the row for one that does not match.
+        let any = store.view(|tx| tx.any::<Service>(By::All, |_| Ok(false)));
+        assert!(any.is_err());
+        assert_unreadable(&store, "b");
+    }
+}
+
+/// A key file in memory that notes when the old key is dropped.
+struct WatchedKeys {
+    ring: DekRing,
+    is_finished: AtomicBool,
+}
+
+impl WatchedKeys {
+    fn new() -> WatchedKeys {
+        WatchedKeys {
+            ring: DekRing::new(Dek::generate().unwrap(), vec![ring().current().clone()]),
+            is_finished: AtomicBool::new(false),
+        }
+    }
+}
+
+impl KeyHolder for WatchedKeys {
+    fn begin(&self) -> Result<DekRing, RotationError> {
+        Ok(self.ring.clone())
+    }
+
+    fn finish(&self) -> Result<(), RotationError> {
+        self.is_finished.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+#[test]
+fn rotation_keeps_the_old_key_if_it_is_cancelled_or_the_disk_is_full() {
+    let store = TestStore::new();
+    let keys = WatchedKeys::new();
+    for phase in [
+        Phase::Pending,
+        Phase::Switched,
+        Phase::Rows,
+        Phase::Merging,
+        Phase::Finishing,
+    ] {
+        let cancelled = rotate(&keys, &store, &NoLog, &mut |progress| {
+            if progress.phase == phase {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        });
+        assert!(
+            matches!(cancelled, Err(RotationError::Interrupted)),
+            "{phase:?}"
+        );
+    }
+
+    // Each of these phases stops before it writes, and so before it reports progress again.
+    for phase in [Phase::Pending, Phase::Rows, Phase::Merging] {
+        let mut full = None;
+        let stopped = rotate(&keys, &store, &NoLog, &mut |progress| {
+            assert!(full.is_none(), "{phase:?} has gone on");
+            full = (progress.phase == phase).then(|| FullDisk::at(store.path()));
+            ControlFlow::Continue(())
+        });
+        assert!(
+            matches!(stopped, Err(RotationError::NoSpace(_))),
+            "{phase:?}"
+        );
+    }
+    assert!(!keys.is_finished.load(Ordering::Relaxed));
+}
+
+/// A raft log that is too large to be resealed.
+struct LargeLog;
+
+impl LogKeys for LargeLog {
+    fn reseal(&self, _: DekRing, _: u64) -> Result<Option<u64>, RotationError> {
+        Ok(None)
+    }
+}
+
+#[test]
+fn rotation_waits_until_the_log_is_resealed() {
+    let store = TestStore::new();
+    let mut phases = Vec::new();
+    let result = rotate(&WatchedKeys::new(), &store, &LargeLog, &mut |progress| {
+        phases.push(progress.phase);
+        if phases.len() == 2 {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    });
+    assert!(matches!(result, Err(RotationError::Interrupted)));
+    assert_eq!(phases, [Phase::Pending, Phase::Pending]);
+}
+
+#[tokio::test]
+async fn rotation_starts_over_in_the_database_of_a_snapshot() {
+    // More services than one step reseals.
+    let [store, snapshot] = [TestStore::new(), TestStore::new()];
+    let create_services = |tx: &mut Tx| {
+        let mut ids = (0..260).map(|number| format!("{number:03}"));
+        ids.try_for_each(|id| tx.create(service(&id, &id)).map(drop))
+    };
+    store.update(create_services).await.unwrap();
+    create(&snapshot, service("000", "first")).await;
+    create(&snapshot, task("t", "000", 1)).await;
+    let mut membership = entry(100, []);
+    membership.payload = Payload::Membership(Membership::default());
+    snapshot.apply(vec![membership]).unwrap();
+
+    // The snapshot, which has the old key, is installed after the first step.
+    let keys = WatchedKeys::new();
+    let mut installed = Some(snapshot.db());
+    let result = rotate(&keys, &store, &NoLog, &mut |progress| {
+        if let Some(db) = installed.take_if(|_| progress.rows_resealed > 0) {
+            store.replace_database(&db).unwrap();
+        }
+        ControlFlow::Continue(())
+    });
+    assert_eq!(result.unwrap().corrupt, 0);
+    assert!(keys.is_finished.load(Ordering::Relaxed));
+
+    let new_key = DekRing::single(keys.ring.current().clone());
+    store.db().set_keys(new_key).unwrap();
+    let reopened = Store::open(store.db()).unwrap();
+    assert_eq!(ids::<Service>(&reopened, By::All), ["000"]);
+    assert_eq!(ids::<Task>(&reopened, By::All), ["t"]);
 }
 
 mod counted {
