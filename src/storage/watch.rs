@@ -418,3 +418,29 @@ impl Drop for Subscription {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A change may be published before or after the subscriber takes a view that includes it.
+    #[test]
+    fn changes_in_the_view_of_a_subscriber_are_not_delivered() {
+        let registry = Arc::new(Registry::default());
+        let change = Arc::new(Change {
+            action: Action::Create,
+            object: AnyObject::Task(Arc::default()),
+            old: None,
+        });
+        let publish = |index| registry.publish(index, std::iter::once(&change));
+        let [mut early, mut late] = [(); 2].map(|()| registry.subscribe(&[Interest::All]));
+
+        early.skip_through(2);
+        (1..=3).for_each(publish);
+        late.skip_through(2);
+
+        for mut events in [early, late] {
+            assert_eq!(events.try_recv().unwrap().unwrap().index, 3);
+        }
+    }
+}

@@ -248,3 +248,38 @@ impl OpenPart {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Table;
+    use crate::storage::tests::support::{create, service};
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn open_part_of_a_dropped_or_failed_batch_is_not_proposed_by_the_next_writer() {
+        let store = TestStore::new();
+        let create_in = async |batch: &mut Batch| {
+            batch
+                .update(|tx| tx.create(service("a", "a")))
+                .await
+                .unwrap();
+        };
+
+        // While the writer lock is busy, a batch cannot discard its part itself.
+        let mut dropped = store.batch();
+        create_in(&mut dropped).await;
+        {
+            let _writer = store.inner.writer.lock();
+            drop(dropped);
+        }
+        create(&store, service("b", "b")).await;
+        assert_eq!(store.len(Table::Service), 1);
+
+        let mut failed = store.batch();
+        create_in(&mut failed).await;
+        failed.status.lock().error = Some(StoreError::Closed);
+        create(&store, service("c", "c")).await;
+        assert_eq!(store.len(Table::Service), 2);
+    }
+}

@@ -395,3 +395,124 @@ impl Pipeline {
         FailedWaiters(replies, reason)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TERM: u64 = 2;
+
+    fn leading() -> Pipeline {
+        let mut pipeline = Pipeline::new();
+        pipeline.fail_uncommitted(ProposeError::LostLeadership, Some(TERM));
+        pipeline
+    }
+
+    fn push(pipeline: &mut Pipeline, request_id: u64, bytes: usize) -> Outcome {
+        let (_, tx_start) = pipeline.begin(None, 0);
+        let submission = Submission {
+            request_id,
+            term: TERM,
+            object_version: 10,
+            bytes,
+            changes: Arc::from([]),
+            origin: Origin::Update,
+        };
+        pipeline.push(submission, tx_start).unwrap()
+    }
+
+    #[test]
+    fn entry_commits_only_the_oldest_transaction_and_only_in_its_term() {
+        let mut pipeline = leading();
+        let _outcomes = [1, 2].map(|id| push(&mut pipeline, id, 0));
+
+        assert!(pipeline.commit(2, TERM).is_none(), "out of order");
+        assert!(pipeline.commit(1, TERM + 1).is_none(), "another term");
+        assert!(pipeline.commit(1, TERM).is_some());
+    }
+
+    #[tokio::test]
+    async fn committed_transaction_is_neither_withdrawn_nor_failed() {
+        let mut pipeline = leading();
+        let mut committed = push(&mut pipeline, 1, 0);
+        pipeline.commit(1, TERM).unwrap();
+        pipeline.withdraw(1);
+        let mut uncommitted = push(&mut pipeline, 2, 0);
+        pipeline.withdraw(3);
+        assert_eq!(pipeline.pending_tx_count(), 2);
+
+        pipeline
+            .fail_uncommitted(ProposeError::LostLeadership, None)
+            .wake();
+        pipeline.remove_applied().wake();
+        committed.wait().await.unwrap();
+        assert!(uncommitted.wait().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn transaction_is_not_acknowledged_if_the_pipeline_goes_away() {
+        let mut outcome = push(&mut leading(), 1, 0);
+        let error = outcome.wait().await.unwrap_err();
+        assert!(matches!(error, StoreError::Propose(ProposeError::Stopped)));
+    }
+
+    #[test]
+    fn read_fails_if_the_changes_that_it_could_see_have_failed() {
+        let mut pipeline = leading();
+        let (_, tx_start) = pipeline.begin(None, 0);
+        pipeline.fail_uncommitted(ProposeError::LostLeadership, Some(TERM));
+
+        let error = pipeline.outcome_of_pending(tx_start).err();
+        assert_eq!(error, Some(ProposeError::NotLeader));
+    }
+
+    /// With a repeated version, a stale update would pass for a current one.
+    #[test]
+    fn object_version_exceeds_those_of_all_earlier_transactions() {
+        let mut pipeline = leading();
+        let version = |pipeline: &mut Pipeline, last, applied| {
+            let position = Position {
+                leader_term: Some(TERM),
+                commit: last,
+                last,
+                shortage: None,
+            };
+            pipeline.begin(Some(position), applied).1.object_version
+        };
+        assert_eq!(version(&mut pipeline, 8, 5), Some(8));
+        assert_eq!(version(&mut pipeline, 5, 8), Some(8));
+
+        // The pending transaction has version 10.
+        let _outcome = push(&mut pipeline, 1, 0);
+        assert_eq!(version(&mut pipeline, 8, 8), Some(11));
+        assert_eq!(version(&mut pipeline, 20, 8), Some(20));
+    }
+
+    #[test]
+    fn capacity_is_limited_by_count_and_by_size_and_returns_on_every_exit() {
+        let mut pipeline = leading();
+        let exits: [fn(&mut Pipeline); 3] = [
+            |pipeline| pipeline.withdraw(1),
+            |pipeline| {
+                pipeline
+                    .fail_uncommitted(ProposeError::Stopped, None)
+                    .wake()
+            },
+            |pipeline| {
+                pipeline.commit(1, TERM).unwrap();
+                pipeline.remove_applied().wake();
+            },
+        ];
+        for exit in exits {
+            let _outcome = push(&mut pipeline, 1, PENDING_BYTES_MAX);
+            assert!(!pipeline.has_capacity());
+            exit(&mut pipeline);
+            assert!(pipeline.has_capacity());
+        }
+
+        for _ in 0..PENDING_MAX {
+            let _outcome = push(&mut pipeline, 1, 0);
+        }
+        assert!(!pipeline.has_capacity());
+    }
+}

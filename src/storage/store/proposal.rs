@@ -282,6 +282,10 @@ mod tests {
         assert_eq!(decoded.actions.len(), 2);
         assert_eq!(decoded.actions[1].action, Some(Action::Remove));
         assert_eq!(decoded.actions[1].target, Some((Table::Node, node)));
+
+        // A field of a later version, here number 3, is skipped.
+        let extended = [&[3 << 3, 1], &expected[..]].concat();
+        assert_eq!(decode(extended.into()).unwrap().actions.len(), 2);
     }
 
     #[test]

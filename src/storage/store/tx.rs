@@ -534,3 +534,55 @@ pub(super) fn name_key(table: Table, name: &str) -> Vec<u8> {
     let key = LookupKeyBuilder::new(table, Index::Name);
     key.text(&lower(name)).bytes()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::dir::space::Unit;
+    use crate::storage::tests::support::{service, task};
+    use crate::storage::testutil::TestStore;
+
+    fn begin(store: &TestStore, shortage: Option<Shortage>) -> Tx {
+        let stamp = Stamp {
+            shortage,
+            ..Stamp::default()
+        };
+        let state = store.inner.state.load_full();
+        Tx::new(state, Arc::default(), Mode::Propose(Some(stamp)))
+    }
+
+    #[test]
+    fn only_new_tasks_are_refused_and_only_below_the_floor() {
+        let store = TestStore::new();
+        for (free_mib, is_refused) in [(8, false), (7, true)] {
+            let shortage = Shortage {
+                free_mib,
+                resume_mib: 96,
+                unit: Unit::Mebibytes,
+            };
+            let mut tx = begin(&store, Some(shortage));
+            tx.create(service("s", "web")).unwrap();
+            let created = tx.create(task("t", "s", 1));
+            let was_refused = created.is_err_and(|error| error.is_refused_for_space());
+            assert_eq!(was_refused, is_refused, "{free_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn transaction_is_split_only_between_changes_of_different_objects() {
+        let store = TestStore::new();
+        let mut tx = begin(&store, None);
+        let first = tx.create(service("a", "a")).unwrap();
+        let savepoint = tx.savepoint();
+        tx.update((*first).clone()).unwrap();
+        assert!(tx.split_off(&savepoint).is_none());
+
+        let savepoint = tx.savepoint();
+        tx.create(service("b", "b")).unwrap();
+        let rest = tx.split_off(&savepoint).unwrap();
+        assert_eq!((tx.changes().len(), rest.changes().len()), (2, 1));
+        assert_eq!(rest.stamp().version, tx.stamp().version + 1);
+        assert!(rest.name_owner(Table::Service, "a").unwrap().is_some());
+        assert!(rest.name_owner(Table::Service, "b").unwrap().is_some());
+    }
+}

@@ -195,4 +195,29 @@ mod tests {
             assert_eq!((summary.changed, summary.same), (changed, 1 - changed));
         }
     }
+
+    #[test]
+    fn unreadable_row_is_neither_equal_nor_missing() {
+        let row = |row| Some((vec![Table::Service as u8], row));
+        let unreadable = || row(Err(StoreError::corrupt("bad tag".into())));
+        let undecodable = row(Ok(DecryptedRow {
+            index: 1,
+            payload: vec![0xff],
+        }));
+
+        for (old, new, sides) in [
+            (unreadable(), None, &[Side::First][..]),
+            (None, undecodable, &[Side::Second]),
+            (unreadable(), unreadable(), &[Side::First, Side::Second]),
+        ] {
+            let mut summary = DiffSummary::default();
+            let differences = compare(&old, &new, &mut summary);
+            let found = differences.iter().map(|difference| match difference {
+                Difference::Unreadable { side, .. } => *side,
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(Vec::from_iter(found), sides);
+            assert_eq!((summary.unreadable, summary.same), (1, 0));
+        }
+    }
 }

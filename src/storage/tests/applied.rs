@@ -199,3 +199,69 @@ async fn sync_makes_applied_entries_durable() {
     created.unwrap();
     crate::testutil::syncs::assert_syncs(&[".log"], || store.sync()).unwrap();
 }
+
+#[tokio::test]
+async fn undecodable_entries_are_discarded_and_remembered() {
+    let store = TestStore::new();
+    let mut truncated = entry(4, []);
+    truncated.payload = Payload::Request(vec![0xff].into());
+    let with_truncated_service = raw_update_entry(5, 5, 3, &[0xff]);
+
+    for invalid in [truncated, with_truncated_service] {
+        store.apply(vec![invalid]).unwrap();
+    }
+    assert_eq!(store.applied(), 5);
+    assert_eq!(store.discarded_indexes().unwrap(), [4, 5]);
+}
+
+/// Every manager must accept the same entries, so replay lacks the checks that SwarmKit lacks.
+#[tokio::test]
+async fn proposals_are_checked_more_strictly_than_committed_entries() {
+    let store = TestStore::new();
+    let extension = |id: &str, name| Extension {
+        id: id.into(),
+        annotations: annotations(name),
+        ..Default::default()
+    };
+    let resource = |id: &str, name, kind: &str| Resource {
+        id: id.into(),
+        annotations: annotations(name),
+        kind: kind.into(),
+        ..Default::default()
+    };
+    let kind = create(&store, extension("e", "kind")).await;
+    create(&store, resource("a", "taken", "KIND")).await;
+    create(&store, resource("b", "free", "KIND")).await;
+    let namesake = resource("b", "taken", "KIND");
+
+    let errors = store.dry_run(|tx| {
+        [
+            tx.create(extension("f", "Task")).map(drop),
+            tx.update(namesake.clone()).map(drop),
+            tx.delete::<Extension>("e"),
+            tx.update((*kind).clone()).map(drop),
+            tx.create(resource("c", "new", "unknown")).map(drop),
+            tx.update(resource("b", "free", "unknown")).map(drop),
+        ]
+    });
+    let errors = errors.await.unwrap().map(Result::unwrap_err);
+    use StoreError::{NameConflict, NoKind, Rule};
+    assert!(
+        matches!(
+            errors,
+            [NameConflict, NameConflict, Rule(_), Rule(_), NoKind, NoKind]
+        ),
+        "{errors:?}"
+    );
+
+    // Only the last entry, which has the exact name of a table, is invalid.
+    let update = StoreActionKind::StoreActionUpdate;
+    let entries = vec![
+        entry(10, [(CREATE, Target::Extension(extension("f", "Task")))]),
+        entry(11, [(update, Target::Resource(namesake))]),
+        entry(12, [(REMOVE, Target::Extension(extension("e", "kind")))]),
+        entry(13, [(CREATE, Target::Extension(extension("g", "node")))]),
+    ];
+    store.apply(entries).unwrap();
+    assert_eq!(store.discarded_indexes().unwrap(), [13]);
+}

@@ -285,3 +285,44 @@ async fn batch_fails_with_the_transactions_it_depends_on() {
     assert!(store.proposer().history().is_empty());
     assert!(store.check().unwrap().is_clean());
 }
+
+#[tokio::test]
+async fn open_part_is_proposed_before_another_batch_writes_unless_its_own_was_dropped() {
+    let store = TestStore::new();
+    let [mut first, mut second] = [store.batch(), store.batch()];
+    first
+        .update(|tx| tx.create(service("a", "a")))
+        .await
+        .unwrap();
+    second
+        .update(|tx| tx.create(service("b", "b")))
+        .await
+        .unwrap();
+    assert_eq!(ids::<Service>(&store, crate::storage::By::All), ["a"]);
+
+    // A dropped batch leaves the part of another alone.
+    drop(first);
+    second.commit().await.unwrap();
+    assert_eq!(store.len(Table::Service), 2);
+}
+
+#[tokio::test]
+async fn batch_fails_if_a_proposed_part_is_lost() {
+    let store = TestStore::new();
+    store.hold();
+    let mut batch = store.batch();
+    batch
+        .update(|tx| tx.create(service("a", "a")))
+        .await
+        .unwrap();
+
+    let lose = async {
+        store.wait_for_proposal().await;
+        store.lose_leadership();
+    };
+    let (committed, ()) = tokio::join!(batch.commit(), lose);
+    assert!(matches!(
+        committed,
+        Err(StoreError::Propose(ProposeError::LostLeadership))
+    ));
+}

@@ -126,3 +126,54 @@ async fn extension_is_removed_only_after_its_resources() {
     store.update(|tx| tx.delete::<Resource>("r")).await.unwrap();
     remove_extension().await.unwrap();
 }
+
+#[tokio::test]
+async fn prefix_search_sees_the_changes_of_its_own_transaction() {
+    let store = TestStore::new();
+    create(&store, service("old", "name-1")).await;
+    let found = store.update(|tx| {
+        tx.delete::<Service>("old")?;
+        tx.create(service("new", "name-2"))?;
+        tx.create(task("t", "new", 1))?;
+        let prefix = || By::NamePrefix("name".into());
+        Ok([tx.count::<Service>(prefix())?, tx.count::<Task>(prefix())?])
+    });
+    let found: Result<_> = found.await;
+    assert_eq!(found.unwrap(), [1, 1]);
+}
+
+#[tokio::test]
+async fn tasks_are_found_by_their_secret_their_config_and_a_very_long_name() {
+    let store = TestStore::new();
+    let container = ContainerSpec {
+        secrets: vec![SecretReference {
+            secret_id: "secret".into(),
+            ..Default::default()
+        }],
+        configs: vec![ConfigReference {
+            config_id: "config".into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let user = Task {
+        spec: Some(Shared::new(TaskSpec {
+            runtime: Some(task_spec::Runtime::Container(container)),
+            ..Default::default()
+        })),
+        service_annotations: annotations(&"long".repeat(1000)),
+        ..task("user", "s", 1)
+    };
+    create(&store, user).await;
+    create(&store, task("other", "s", 2)).await;
+
+    for (by, expected) in [
+        (By::ReferencedSecret("secret".into()), &["user"][..]),
+        (By::ReferencedSecret("config".into()), &[]),
+        (By::ReferencedConfig("config".into()), &["user"]),
+        (By::ReferencedConfig("secret".into()), &[]),
+        (By::NamePrefix("long".into()), &["user"]),
+    ] {
+        assert_eq!(ids::<Task>(&store, by.clone()), expected, "{by:?}");
+    }
+}

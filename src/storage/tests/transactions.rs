@@ -209,3 +209,58 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     );
     assert_eq!(store.pending_tx_count(), 0);
 }
+
+#[tokio::test]
+async fn only_the_owner_changes_the_desired_state_of_a_task() {
+    let store = TestStore::new();
+    let stopped = Task {
+        desired_state: TaskState::Shutdown as i32,
+        ..(*create(&store, task("t", "s", 1)).await).clone()
+    };
+
+    let updated = store.update(|tx| tx.update(stopped.clone())).await;
+    assert!(matches!(updated, Err(StoreError::Rule(_))));
+    store.update(|tx| tx.overwrite(stopped)).await.unwrap();
+}
+
+#[tokio::test]
+async fn refused_proposal_is_safe_to_retry_and_invisible_to_later_transactions() {
+    let store = TestStore::new();
+    let pending = start_uncommitted_create(&store, service("p", "pending")).await;
+    store.proposer().refuse(Some(ProposeError::LostLeadership));
+    let refused = store.update(|tx| tx.create(service("a", "web"))).await;
+    assert!(matches!(
+        refused,
+        Err(StoreError::Propose(ProposeError::NotLeader))
+    ));
+    assert_eq!(store.pending_tx_count(), 1);
+
+    // The pending transaction stays visible.
+    let visible = store.dry_run(|tx| {
+        let visible = ["a", "p"].map(|id| tx.exists::<Service>(id).unwrap());
+        store.release();
+        visible
+    });
+    assert_eq!(visible.await.unwrap(), [false, true]);
+    pending.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn closed_store_fails_pending_and_new_transactions_and_subscriptions() {
+    let store = TestStore::new();
+    let earlier = store.watch(&[Interest::All]);
+    let pending = start_uncommitted_create(&store, service("a", "web")).await;
+    store.close();
+
+    assert_eq!(store.pending_tx_count(), 0);
+    let error = pending.await.unwrap().unwrap_err();
+    assert!(matches!(error, StoreError::Propose(ProposeError::Stopped)));
+    let read = store.update(|tx| tx.get::<Service>("a")).await;
+    assert!(matches!(read, Err(StoreError::Closed)));
+    for mut events in [earlier, store.watch(&[Interest::All])] {
+        assert_eq!(
+            events.try_recv().unwrap_err(),
+            crate::storage::RecvError::Closed
+        );
+    }
+}
