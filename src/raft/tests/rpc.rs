@@ -30,7 +30,7 @@ use crate::storage::testutil::TestStore;
 const REMOVED_ID: u64 = 66;
 
 /// A fake for the dial-back: the connection to a caller's advertised address, with which a member
-/// verifies that caller. At 10.0.0.N the fake finds node N, without raft data. Ports 1 to 5 select
+/// verifies that caller. At 10.0.0.N the fake finds node N, without raft data. Ports 1 to 7 select
 /// other outcomes.
 struct FakeDialBack;
 
@@ -62,6 +62,13 @@ impl DialBack for FakeDialBack {
                 capabilities.instance ^= 1;
                 Ok(Some(capabilities))
             }
+            // Member N, with an intact log.
+            "6" => {
+                capabilities.raft_id = number.parse().unwrap();
+                capabilities.last_index = 1000;
+                Ok(Some(capabilities))
+            }
+            "7" => Err(tonic::Status::unknown(handshake::NOT_SERVING)),
             _ => Ok(Some(capabilities)),
         };
         Box::pin(std::future::ready(result))
@@ -97,6 +104,8 @@ impl tonic::service::Interceptor for AuthenticateAs {
 struct TestServer {
     node: TestMember,
     channel: Channel,
+    incoming: Arc<Incoming>,
+    nodes: Arc<Watched<FakeNodes>>,
     _storage: (TestStore, tempfile::TempDir),
 }
 
@@ -107,12 +116,20 @@ async fn serve() -> TestServer {
 
 /// Starts the leader of a group of one, which lists `REMOVED_ID` as removed.
 async fn leader() -> TestMember {
+    leader_with(NoPeers).await
+}
+
+/// Like [`leader`]. The member goes on leading if it gets voters that never respond.
+async fn leader_with(outbox: impl Outbox) -> TestMember {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let machine = RecordingMachine(Watched::new(Recording::default()));
     machine
         .0
         .with(|recording| recording.membership.removed = vec![REMOVED_ID]);
-    let node = TestMember::start(MemLog::new(hard_state, entries), machine);
+    let log = MemLog::new(hard_state, entries);
+    let node = TestMember::start_with(1, log, machine, Box::new(outbox), |config| {
+        config.election_ticks = ENDLESS_ELECTION_TICKS;
+    });
     let mut leadership = node.member.leadership();
     let role = leadership.wait_for(|role| role.term().is_some()).await;
     role.unwrap();
@@ -127,10 +144,12 @@ async fn serve_member(node: TestMember) -> TestServer {
 async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
     let (dir, store) = (tempfile::tempdir().unwrap(), TestStore::new());
     let incoming = Incoming::new(StateDir::open(dir.path()).unwrap().into(), store.store());
+    let incoming = Arc::new(incoming);
+    let nodes = Watched::new(FakeNodes::default());
     let rpc = RaftRpc::new(
         node.member.clone(),
         Arc::new(FakeDialBack),
-        Arc::new(incoming),
+        incoming.clone(),
         Arc::default(),
         allow_engines,
     );
@@ -144,7 +163,7 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
             "node2",
         )))
         .add_service(rpc.raft_server())
-        .add_service(rpc.membership_server(Arc::new(AllButRemoved)))
+        .add_service(rpc.membership_server(nodes.clone()))
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
@@ -153,6 +172,8 @@ async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
     TestServer {
         node,
         channel: channel.connect().await.unwrap(),
+        incoming,
+        nodes,
         _storage: (store, dir),
     }
 }
@@ -183,6 +204,13 @@ impl TestServer {
         client.stream_raft_message(stream).await.map(drop)
     }
 
+    /// Calls `Join` as node 2, and returns the raft ID that it is given.
+    async fn join(&self, addr: &str) -> Result<u64, tonic::Status> {
+        let mut client = RaftMembershipClient::new(self.channel.clone());
+        let response = client.join(JoinRequest { addr: addr.into() }).await?;
+        Ok(response.into_inner().raft_id)
+    }
+
     fn term(&self) -> u64 {
         self.node.member.leadership().borrow().term().unwrap()
     }
@@ -211,22 +239,31 @@ fn chunk(index: u64, bytes: usize) -> Option<Message> {
     })
 }
 
-struct AllButRemoved;
+/// A cluster that has every node except "removed".
+#[derive(Default)]
+struct FakeNodes {
+    is_migration_over: bool,
+    /// The feature level that a leader needs.
+    feature_level: u32,
+    removed_newcomers: Vec<String>,
+}
 
-impl admission::Nodes for AllButRemoved {
+impl admission::Nodes for Watched<FakeNodes> {
     fn exists(&self, node_id: &str) -> bool {
         node_id != "removed"
     }
 
     fn is_migrating(&self) -> bool {
-        true
+        self.with(|nodes| !nodes.is_migration_over)
     }
 
-    fn obstacle(&self, _: u32) -> Option<String> {
-        None
+    fn obstacle(&self, feature_level: u32) -> Option<String> {
+        let needed = self.with(|nodes| nodes.feature_level);
+        (feature_level < needed).then(|| "a feature is in use".into())
     }
 
-    fn remove_newcomer<'a>(&'a self, _: &'a str) -> BoxFuture<'a, ()> {
+    fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()> {
+        self.with(|nodes| nodes.removed_newcomers.push(node_id.into()));
         Box::pin(async {})
     }
 }
@@ -941,4 +978,246 @@ async fn stopped_member_rejects_membership_requests() {
         .await
         .unwrap_err();
     assert_eq!((error.code(), error.message()), (Code::Unknown, message));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn streamed_snapshot_is_kept_only_if_it_is_whole_and_from_its_sender() {
+    const INDEX: u64 = 1000;
+    let server = serve_follower(NoPeers).await;
+    let valid = |from| {
+        let metadata = SnapshotMetadata {
+            index: Some(INDEX),
+            ..Default::default()
+        };
+        Message {
+            snapshot: Some(Snapshot {
+                data: Some(vec![1; 10]),
+                metadata: Some(metadata),
+            }),
+            ..message(MessageType::MsgSnap, from)
+        }
+    };
+    let other_index = Message {
+        index: Some(1),
+        ..valid(2)
+    };
+
+    // The caller is node 2. Like any unwanted message, an impostor's is dropped without an error.
+    for (case, chunks, is_ok, is_kept) in [
+        ("aborted", [Some(valid(2)), Some(other_index)], false, false),
+        ("no metadata", [Some(valid(2)), chunk(0, 10)], false, false),
+        ("no message", [Some(valid(2)), None], false, false),
+        ("impostor", [Some(valid(3)), Some(valid(3))], true, false),
+        ("whole", [Some(valid(2)), Some(valid(2))], true, true),
+    ] {
+        let result = server.stream(chunks.into()).await;
+        assert_eq!(result.is_ok(), is_ok, "{case}: {result:?}");
+        assert_eq!(server.incoming.accept(INDEX, 0).unwrap(), is_kept, "{case}");
+    }
+    server.node.member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn every_call_from_another_epoch_is_rejected() {
+    let server = serve().await;
+    let mut raft = RaftClient::new(server.channel.clone());
+    let mut peer = PeerClient::new(server.channel.clone());
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
+    let hello = |epoch, raft_id| handshake::Hello {
+        epoch,
+        raft_id,
+        addr: "10.0.0.2:2377".into(),
+    };
+
+    let other = hello(9, REMOVED_ID);
+    let message = other.request(ProcessRaftMessageRequest::default());
+    let chunks = other.request(tokio_stream::empty::<StreamRaftMessageRequest>());
+    let messages = other.request(tokio_stream::empty::<PeerMessage>());
+    let snapshot = other.request(SnapshotChunk::default());
+    let join = other.request(JoinRequest::default());
+    let leave = other.request(LeaveRequest::default());
+    for (call, error) in [
+        ("message", raft.process_raft_message(message).await.err()),
+        ("chunks", raft.stream_raft_message(chunks).await.err()),
+        ("messages", peer.messages(messages).await.err()),
+        ("snapshot", peer.send_snapshot(snapshot).await.err()),
+        ("join", membership.join(join).await.err()),
+        ("leave", membership.leave(leave).await.err()),
+    ] {
+        assert_eq!(
+            error.expect(call).message(),
+            "recovery epoch mismatch",
+            "{call}"
+        );
+    }
+
+    // A probe is answered, but only a member of this epoch is told of its removal.
+    for (epoch, raft_id, is_removed) in
+        [(9, REMOVED_ID, false), (0, REMOVED_ID, true), (0, 2, false)]
+    {
+        let probe = hello(epoch, raft_id).request(CapabilitiesRequest::default());
+        let response = peer.capabilities(probe).await.unwrap().into_inner();
+        assert_eq!(response.caller_removed, is_removed, "{raft_id} of {epoch}");
+    }
+    server.node.member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn only_a_member_may_join_without_a_feature_that_is_in_use() {
+    let server = serve_with(leader().await, /* allow_engines */ true).await;
+    let member = &server.node.member;
+    let require = |level| server.nodes.with(|nodes| nodes.feature_level = level);
+
+    // `FakeDialBack` finds a Docker Engine on port 2.
+    require(handshake::FEATURE_LEVEL + 1);
+    for addr in ["10.0.0.2:2377", "10.0.0.2:2"] {
+        let error = server.join(addr).await.unwrap_err();
+        assert!(error.message().ends_with("a feature is in use"), "{error}");
+        assert!(error.metadata().contains_key(METADATA_NO_RETRY));
+    }
+    assert_eq!(member.configuration().len(), 1);
+
+    require(handshake::FEATURE_LEVEL);
+    let raft_id = server.join("10.0.0.2:2377").await.unwrap();
+    assert!(member.configuration().is_learner(raft_id));
+
+    // Nor does the short tick of port 3 keep a member out.
+    require(handshake::FEATURE_LEVEL + 1);
+    server.join("10.0.0.2:3").await.unwrap();
+    assert!(member.configuration().is_removed(raft_id));
+    member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn after_a_migration_only_an_engine_that_is_a_member_may_join() {
+    let server = serve_with(leader().await, /* allow_engines */ true).await;
+    let member = &server.node.member;
+    server.nodes.with(|nodes| nodes.is_migration_over = true);
+
+    let error = server.join("10.0.0.2:2").await.unwrap_err();
+    assert!(error.message().contains("swarmd-pair enable"), "{error}");
+    assert_eq!(member.configuration().len(), 1);
+
+    // A learner stands in for the Engine, so that the leader can commit without it.
+    member
+        .change(ChangeKind::AddLearner, raft_member(2))
+        .await
+        .unwrap();
+    assert_eq!(server.join("10.0.0.2:2").await.unwrap(), 2);
+    assert_eq!(member.configuration().member(2).unwrap().addr, "10.0.0.2:2");
+
+    let removed = server.nodes.with(|nodes| nodes.removed_newcomers.clone());
+    assert_eq!(removed, ["node2"]);
+    member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn member_moves_only_if_no_other_process_runs_at_its_old_address() {
+    let server = serve().await;
+    let member = &server.node.member;
+    member
+        .change(ChangeKind::AddLearner, raft_member(2))
+        .await
+        .unwrap();
+
+    let new_addr = "10.0.0.2:6";
+    for (found, old_addr, moves) in [
+        ("nothing", "10.0.0.2:1", true),
+        ("the same process", "10.0.0.2:2377", true),
+        ("another node", "10.0.0.9:5", true),
+        ("the original", "10.0.0.2:5", false),
+        ("an unhealthy process", "10.0.0.2:7", false),
+    ] {
+        let at_old_addr = RaftMember {
+            addr: old_addr.into(),
+            ..raft_member(2)
+        };
+        member.update_member(at_old_addr).await.unwrap();
+
+        assert_eq!(
+            server.join(new_addr).await.ok(),
+            moves.then_some(2),
+            "{found}"
+        );
+        let has_moved = member.configuration().member(2).unwrap().addr == new_addr;
+        assert_eq!(has_moved, moves, "{found}");
+    }
+    member.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn wiped_voter_of_two_is_refused_before_its_removal_is_proposed() {
+    let server = serve().await;
+    let member = &server.node.member;
+    member
+        .change(ChangeKind::Add, raft_member(2))
+        .await
+        .unwrap();
+    let last_index = member.status().last;
+
+    let error = server.join("10.0.0.2:2377").await.unwrap_err();
+    assert!(error.message().starts_with("a group of two"), "{error}");
+    assert_eq!(member.status().last, last_index);
+    member.stop().await.unwrap();
+}
+
+/// An outbox for which member 3 is a Docker Engine.
+struct EnginePeer {
+    is_reachable: bool,
+}
+
+impl Outbox for EnginePeer {
+    fn send(&mut self, _: Vec<Message>) {}
+
+    fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
+        Some(self.is_reachable)
+    }
+
+    fn is_engine(&self, raft_id: u64) -> bool {
+        raft_id == 3
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn joiner_beside_an_engine_votes_at_once_unless_a_member_is_down() {
+    for is_reachable in [true, false] {
+        let server = serve_member(leader_with(EnginePeer { is_reachable }).await).await;
+        let member = &server.node.member;
+        // A learner stands in for the Engine, so that the leader can commit without it.
+        member
+            .change(ChangeKind::AddLearner, raft_member(3))
+            .await
+            .unwrap();
+
+        let result = server.join("10.0.0.2:2377").await;
+        assert_eq!(result.is_ok(), is_reachable, "{result:?}");
+        let voters = member.configuration().voters().count();
+        assert_eq!(voters, 1 + usize::from(is_reachable));
+        member.stop().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn only_an_allowed_engine_in_a_group_of_two_may_join_without_a_leader() {
+    for (case, allow_engines, is_swarmd, voters) in [
+        ("Engines are not allowed", false, false, 2),
+        ("not an Engine", true, true, 2),
+        ("group of three", true, false, 3),
+    ] {
+        let (hard_state, entries) = initial_log(&Vec::from_iter((1..=voters).map(raft_member)));
+        let node = TestMember::start(MemLog::new(hard_state, entries), Default::default());
+        wait_until(case, || node.member.status().applied >= voters).await;
+        let server = serve_with(node, allow_engines).await;
+
+        let addr = raft_member(2).addr;
+        let request = if is_swarmd {
+            handshake::Hello::default().request(JoinRequest { addr })
+        } else {
+            tonic::Request::new(JoinRequest { addr })
+        };
+        let mut membership = RaftMembershipClient::new(server.channel.clone());
+        let error = membership.join(request).await.expect_err(case);
+        assert_eq!(error.code(), Code::FailedPrecondition, "{case}");
+        server.node.member.stop().await.unwrap();
+    }
 }

@@ -115,4 +115,15 @@ mod tests {
         let mut items = split(append(MESSAGE_BYTES_MAX)).into_iter();
         assert!(items.any(|item| assembler.push(item).is_err()));
     }
+
+    #[test]
+    fn message_with_a_missing_fragment_is_rejected() {
+        let mut items = split(append(2 * FRAGMENT_BYTES));
+        items.remove(1);
+
+        let mut assembler = Assembler::default();
+        assert_eq!(assembler.push(items.remove(0)).unwrap(), None);
+        let error = assembler.push(items.remove(0)).unwrap_err();
+        assert_eq!(error.code(), tonic::Code::InvalidArgument);
+    }
 }

@@ -399,4 +399,34 @@ mod tests {
             );
         }
     }
+
+    /// A caller without a handshake may be taken for a Docker Engine of the local epoch.
+    #[test]
+    fn malformed_handshake_is_not_taken_for_a_missing_one() {
+        let mut request = Request::new(());
+        assert_eq!(Hello::from_request(&request).unwrap(), None);
+
+        let value = MetadataValue::from_bytes(&[0xff]);
+        request.metadata_mut().insert_bin(METADATA_HELLO, value);
+        let error = Hello::from_request(&request).unwrap_err();
+        assert_eq!(error.code(), Code::InvalidArgument);
+    }
+
+    #[test]
+    fn directory_keeps_only_usable_addresses_of_other_members() {
+        let directory = PeerDirectory::new(Epoch::new(7), 1, "own".into());
+        for (raft_id, addr) in [(0, "none"), (1, "own"), (2, "two"), (2, ""), (3, "removed")] {
+            directory.record_address(raft_id, addr);
+        }
+        directory.prune(&Members::new(Vec::new(), vec![3]));
+        assert_eq!(directory.addresses(), ["two"]);
+
+        // A full directory still follows a known peer that moves.
+        for raft_id in 100..200 {
+            directory.record_address(raft_id, "other");
+        }
+        directory.record_address(2, "moved");
+        assert_eq!(directory.addresses().len(), ADDRESSES_MAX);
+        assert_eq!(directory.announced_addr(2).unwrap(), "moved");
+    }
 }

@@ -20,6 +20,8 @@ mod send_queue;
 pub(crate) mod server;
 mod snapshot;
 #[cfg(test)]
+mod tests;
+#[cfg(test)]
 mod testutil;
 
 use std::collections::BTreeMap;

@@ -566,4 +566,38 @@ mod tests {
         assert!(!unacked.is_overdue(sent(10, 250_000), at(95_900)));
         assert!(unacked.is_overdue(sent(10, 250_000), at(96_000)));
     }
+
+    /// A member that takes an error for its removal gives up its raft data.
+    #[test]
+    fn removal_needs_both_its_code_and_its_text() {
+        let text = RaftError::MemberRemoved.to_string();
+        assert!(is_removal(&handshake::Rejection::Removed.into()));
+        assert!(!is_removal(&Status::unknown(text)));
+        assert!(!is_removal(&Status::not_found("member 2 not found")));
+    }
+
+    #[tokio::test]
+    async fn only_a_failing_link_moves_to_the_announced_address() {
+        let cluster = TestCluster::new();
+        let security = cluster.node("one", Role::Manager).security;
+        let store = TestStore::new();
+        let (mut transport, _attach) = Transport::new(directory(1), security, store.store(), None);
+        let (configured, announced) = ("127.0.0.1:2", "127.0.0.1:3");
+        let peer = RaftMember {
+            raft_id: 2,
+            addr: configured.into(),
+            ..Default::default()
+        };
+        transport.set_members(&Members::new(vec![peer], Vec::new()));
+        transport.shared.directory.record_address(2, announced);
+
+        // The test never yields, so the peer's task does not run.
+        for (is_failing, addr) in [(false, configured), (true, announced), (true, configured)] {
+            let link = &transport.peers[&2].link;
+            link.failing.store(is_failing, Ordering::Relaxed);
+            transport.next_reroute = std::time::Instant::now();
+            transport.send(Vec::new());
+            assert_eq!(transport.peers[&2].addr(), addr);
+        }
+    }
 }

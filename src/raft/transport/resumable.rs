@@ -298,6 +298,7 @@ async fn expire(slot: Weak<ReceiveSlot>, transfer_id: u64) {
 mod tests {
     use super::*;
     use crate::api::types::{Annotations, Config, ConfigSpec};
+    use crate::storage::dir::state_dir::StateDir;
     use crate::storage::testutil::TestStore;
 
     /// The receiver would take a stream that ends between two objects for a whole snapshot.
@@ -336,5 +337,74 @@ mod tests {
         }
         sent.extend_from_slice(&tail.unwrap());
         assert!(sent == expected, "{} bytes were sent", sent.len());
+    }
+
+    /// Returns a chunk of ten bytes. The snapshot's index is the ID of its transfer.
+    fn chunk(transfer_id: u64, offset: u64, last: bool) -> SnapshotChunk {
+        let metadata = raftpb::SnapshotMetadata {
+            index: Some(transfer_id),
+            ..Default::default()
+        };
+        let message = raftpb::Message {
+            snapshot: Some(raftpb::Snapshot {
+                data: None,
+                metadata: Some(metadata),
+            }),
+            ..Default::default()
+        };
+        SnapshotChunk {
+            transfer_id,
+            offset,
+            last,
+            data: vec![7; 10],
+            message: Some(message),
+        }
+    }
+
+    #[test]
+    fn chunk_is_stored_only_at_the_end_of_its_own_transfer() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), TestStore::new());
+        let incoming = Incoming::new(StateDir::open(dir.path()).unwrap().into(), store.store());
+
+        // Transfer 1 has stored 20 bytes. The last column is the transfer and its size afterwards.
+        for (case, next, is_accepted, expected) in [
+            ("next", chunk(1, 20, false), true, Some((1, 30))),
+            ("repeated", chunk(1, 10, false), true, Some((1, 20))),
+            ("gap", chunk(1, 30, false), false, None),
+            ("early end", chunk(1, 10, true), false, None),
+            ("other transfer", chunk(2, 20, true), false, Some((1, 20))),
+            ("new transfer", chunk(2, 0, false), true, Some((2, 10))),
+            ("end", chunk(1, 20, true), true, None),
+        ] {
+            let mut slot = None;
+            for offset in [0, 10] {
+                store_chunk(&mut slot, &incoming, chunk(1, offset, false)).unwrap();
+            }
+
+            let result = store_chunk(&mut slot, &incoming, next);
+            assert_eq!(result.is_ok(), is_accepted, "{case}");
+            let stored = slot.map(|partial| (partial.transfer_id, partial.received));
+            assert_eq!(stored, expected, "{case}");
+            assert_eq!(incoming.accept(1, 0).unwrap(), case == "end", "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transfer_expires_only_after_an_interval_without_a_chunk() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), TestStore::new());
+        let incoming = Incoming::new(StateDir::open(dir.path()).unwrap().into(), store.store());
+        let incoming = Arc::new(incoming);
+        let slot = Arc::<ReceiveSlot>::default();
+
+        for offset in [0, 10, 20] {
+            receive(&slot, incoming.clone(), chunk(1, offset, false))
+                .await
+                .unwrap();
+            sleep(EXPIRY_INTERVAL + Duration::from_secs(1)).await;
+            assert!(slot.lock().await.is_some());
+        }
+
+        sleep(EXPIRY_INTERVAL).await;
+        assert!(slot.lock().await.is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! A fake peer that records the messages it receives and has no streaming RPCs.
+//! A TLS server, and a fake peer that records the messages it receives and has no streaming RPCs.
 
 use std::sync::Arc;
 
@@ -10,6 +10,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::PeerDirectory;
@@ -35,25 +37,36 @@ impl FakePeer {
         security: Arc<SecurityConfig>,
         stop: &CancellationToken,
     ) -> (String, JoinHandle<()>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addr().unwrap().to_string();
         let raft = RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let stop = stop.clone();
-        let serving = tokio::spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-                let (stream, _) = accepted.unwrap();
-                let handshake = TlsAcceptor::from(security.server_config()).accept(stream);
-                let service = TowerToHyperService::new(raft.clone());
-                connections.spawn(async move {
-                    let stream = TokioIo::new(handshake.await.unwrap());
-                    let server = http2::Builder::new(TokioExecutor::new());
-                    let _ = server.serve_connection(stream, service).await;
-                });
-            }
-        });
-        (addr, serving)
+        serve(Routes::new(raft), Ok, security, stop).await
     }
+}
+
+/// Serves `routes` over TLS until `stop` is cancelled. Returns the address and the server task.
+pub(crate) async fn serve(
+    routes: Routes,
+    intercept: impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + Send + 'static,
+    security: Arc<SecurityConfig>,
+    stop: &CancellationToken,
+) -> (String, JoinHandle<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    let service = InterceptedService::new(routes, intercept);
+    let stop = stop.clone();
+    let serving = tokio::spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+            let (stream, _) = accepted.unwrap();
+            let handshake = TlsAcceptor::from(security.server_config()).accept(stream);
+            let service = TowerToHyperService::new(service.clone());
+            connections.spawn(async move {
+                let stream = TokioIo::new(handshake.await.unwrap());
+                let server = http2::Builder::new(TokioExecutor::new());
+                let _ = server.serve_connection(stream, service).await;
+            });
+        }
+    });
+    (addr, serving)
 }
 
 #[tonic::async_trait]
