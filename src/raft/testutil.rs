@@ -12,6 +12,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::apply::{InstallOutcome, StateMachine};
 use super::config::Retention;
 use super::storage::{DiskError, LogStore};
+use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
@@ -66,7 +67,7 @@ pub(crate) struct MemLogState {
     pub truncated: LogPosition,
     /// The number of entries in each durable write, in order.
     pub write_sizes: Vec<usize>,
-    /// `append` fails with this error.
+    /// Appends, compactions and writes of markers fail with this error.
     pub write_error: Option<DiskError>,
     /// `entries` fails with this error.
     pub read_error: Option<String>,
@@ -78,6 +79,8 @@ pub(crate) struct MemLogState {
     /// The position up to which a disk rollback lost acknowledged entries.
     pub lost: LogPosition,
     pub is_marked_diverged: bool,
+    /// The argument of the last call of `reseal`.
+    pub reseal_targets: Vec<u64>,
 }
 
 /// A log in memory.
@@ -91,6 +94,21 @@ impl MemLog {
             hard_state,
             ..MemLogState::default()
         }))
+    }
+
+    /// Returns a log of empty entries with these terms.
+    pub(crate) fn with_terms(terms: &[u64]) -> MemLog {
+        let entries = terms.iter().zip(1..).map(|(&term, index)| Entry {
+            term,
+            index,
+            ..Entry::default()
+        });
+        MemLog::new(HardState::default(), entries.collect())
+    }
+
+    fn check_writable(&self) -> Result<(), DiskError> {
+        self.0
+            .with(|log| log.write_error.clone().map_or(Ok(()), Err))
     }
 }
 
@@ -167,6 +185,7 @@ impl LogStore for MemLog {
     }
 
     fn compact(&mut self, index: u64) -> Result<(), DiskError> {
+        self.check_writable()?;
         let term = self.term(index)?;
         self.0.with(|log| {
             log.entries.retain(|entry| entry.index > index);
@@ -184,11 +203,17 @@ impl LogStore for MemLog {
         })
     }
 
+    fn reseal(&mut self, _: &DekRing, targets: &[u64]) -> Result<Option<u64>, DiskError> {
+        self.0.with(|log| log.reseal_targets = targets.to_vec());
+        self.check_writable().map(|()| Some(0))
+    }
+
     fn lost_position(&self) -> Result<LogPosition, DiskError> {
         Ok(self.0.with(|log| log.lost))
     }
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
+        self.check_writable()?;
         self.0.with(|log| log.lost = lost);
         Ok(())
     }
@@ -198,6 +223,7 @@ impl LogStore for MemLog {
     }
 
     fn mark_diverged(&mut self) -> Result<(), DiskError> {
+        self.check_writable()?;
         self.0.with(|log| log.is_marked_diverged = true);
         Ok(())
     }

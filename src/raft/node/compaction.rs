@@ -332,6 +332,7 @@ fn postpone_if_full(result: Result<(), DiskError>) -> Result<(), DiskError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::testutil::MemLog;
 
     const RETENTION: Retention = Retention {
         interval: 9,
@@ -433,6 +434,50 @@ mod tests {
             compactor.log_bytes = bytes;
             assert!(compactor.start(&at(100), false));
             assert_eq!(compactor.take_target(&at(100), limits), Some(target));
+        }
+    }
+
+    #[test]
+    fn only_a_full_disk_postpones_a_compaction() {
+        let broken = DiskError::Broken("I/O error".into());
+        for (write_error, result, first_index) in [
+            (None, Ok(()), 8),
+            (Some(DiskError::Full("full".into())), Ok(()), 1),
+            (Some(broken.clone()), Err(broken), 1),
+        ] {
+            let stored = MemLog::with_terms(&[1; 9]);
+            stored.0.with(|log| log.write_error = write_error);
+            let mut log = LogView::new(stored.clone(), 9, &Default::default());
+
+            let mut compactor = compactor(0);
+            assert!(compactor.start(&at(9), false));
+            let finished = compactor.finish(&mut log, &at(9), PeerLimits::NONE, Instant::now());
+            assert_eq!((finished, stored.first_index()), (result, first_index));
+        }
+    }
+
+    #[test]
+    fn repair_keeps_the_log_until_a_verification_succeeds() {
+        let mut log = LogView::new(MemLog::with_terms(&[1; 9]), 7, &Default::default());
+        let mut compactor = compactor(0);
+        compactor.request_repair("entry 2 is corrupt".into());
+
+        let mut now = Instant::now();
+        let failed = || Err("bad block".to_owned());
+        for (verified, first_index) in [(failed(), 1), (failed(), 1), (Ok(7), 8)] {
+            let Ok(Some(ApplyTask::Verify(reply))) = compactor.poll_repair(&mut log, now) else {
+                panic!("no verification was requested");
+            };
+            assert!(compactor.poll_repair(&mut log, now).unwrap().is_none());
+            assert_eq!(log.log().first_index(), 1);
+
+            reply.send(verified.clone()).unwrap();
+            compactor.poll_repair(&mut log, now).unwrap();
+            assert_eq!(log.log().first_index(), first_index);
+            assert_eq!(compactor.repair_error().is_some(), verified.is_err());
+
+            assert!(compactor.poll_repair(&mut log, now).unwrap().is_none());
+            now += REPAIR_BACKOFF;
         }
     }
 }

@@ -113,6 +113,7 @@ mod tests {
     use crate::raft::config::Config;
     use crate::raft::transport::handshake::Capabilities;
 
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
     const TERM: u64 = 4;
     const CANDIDATE: u64 = 2;
     const FORMER_LEADER: u64 = 3;
@@ -132,8 +133,8 @@ mod tests {
         }
     }
 
-    /// Returns the shortest log that a member supports after it has received `messages`.
-    fn shortest_supported_log(messages: &[Message]) -> Option<u64> {
+    /// Returns member 1 of three voters, whose log is empty.
+    fn group() -> (Raft<MemStorage>, Members) {
         let config = Config::new(1, Default::default());
         let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
         let logger = crate::raft::logging::logger();
@@ -142,10 +143,14 @@ mod tests {
             raft_id,
             ..RaftMember::default()
         });
-        let members = Members::new(members.into(), Vec::new());
+        (raft, Members::new(members.into(), Vec::new()))
+    }
 
+    /// Returns the shortest log that a member supports after it has received `messages`.
+    fn shortest_supported_log(messages: &[Message]) -> Option<u64> {
+        let (raft, members) = group();
         let now = Instant::now();
-        let mut filter = FirstElection::new(config.election_timeout());
+        let mut filter = FirstElection::new(ELECTION_TIMEOUT);
         for message in messages {
             filter.allows(message, &raft, &members, &Peers, now);
         }
@@ -189,5 +194,59 @@ mod tests {
     #[test]
     fn resigned_leader_of_version_0_7_counts_with_its_whole_log() {
         assert_eq!(shortest_supported_log(&[resignation(0, 0)]), Some(20));
+    }
+
+    #[test]
+    fn vote_waits_for_the_first_attempt_to_reach_a_voter() {
+        struct Unreachable {
+            is_connecting: bool,
+        }
+        impl Outbox for Unreachable {
+            fn send(&mut self, _messages: Vec<raftpb::Message>) {}
+
+            fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
+                Some(false)
+            }
+
+            fn is_connecting(&self, _raft_id: u64) -> bool {
+                self.is_connecting
+            }
+        }
+
+        let (raft, members) = group();
+        let vote = Message {
+            msg_type: MessageType::MsgRequestVote,
+            from: CANDIDATE,
+            ..Message::default()
+        };
+        for is_connecting in [true, false] {
+            let peers = Unreachable { is_connecting };
+            let mut filter = FirstElection::new(ELECTION_TIMEOUT);
+            let is_allowed = filter.allows(&vote, &raft, &members, &peers, Instant::now());
+            assert_eq!(is_allowed, !is_connecting);
+        }
+    }
+
+    #[test]
+    fn member_with_an_earlier_log_cannot_win_for_five_election_timeouts() {
+        let (raft, members) = group();
+        let start = Instant::now();
+        let mut filter = FirstElection::new(ELECTION_TIMEOUT);
+        for (timeouts, reject, is_allowed) in [
+            (0, false, false),
+            (0, true, true),
+            (4, false, false),
+            (5, false, true),
+        ] {
+            let response = Message {
+                msg_type: MessageType::MsgRequestVoteResponse,
+                from: 2,
+                reject,
+                ..Message::default()
+            };
+            let now = start + ELECTION_TIMEOUT * timeouts;
+            let result = filter.allows(&response, &raft, &members, &Peers, now);
+            assert_eq!(result, is_allowed, "after {timeouts}, reject: {reject}");
+        }
     }
 }

@@ -116,4 +116,33 @@ mod tests {
         reads.fail(&ProposeError::LostLeadership);
         assert_eq!(second.try_recv(), Ok(Err(ProposeError::LostLeadership)));
     }
+
+    #[test]
+    fn reader_is_rejected_on_a_follower_and_behind_too_many_rounds() {
+        for (is_leader, rounds, error) in [
+            (false, 0, ProposeError::LostLeadership),
+            (true, ROUNDS_MAX, ProposeError::Busy),
+        ] {
+            let mut reads = ReadIndex::default();
+            for _ in 0..rounds {
+                begin(&mut reads);
+            }
+
+            let (reader, mut result) = oneshot::channel();
+            assert_eq!(reads.begin_round(vec![reader], is_leader), None);
+            assert_eq!(result.try_recv(), Ok(Err(error)));
+        }
+    }
+
+    #[test]
+    fn foreign_context_confirms_no_round() {
+        let mut reads = ReadIndex::default();
+        let (_, mut result) = begin(&mut reads);
+        let state = ReadState {
+            index: 10,
+            request_ctx: vec![0xff],
+        };
+        reads.confirm(vec![state], /* applied */ 10);
+        assert!(result.try_recv().is_err());
+    }
 }

@@ -202,6 +202,7 @@ fn entry_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, entry: &Entry) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::testutil::MemLog;
 
     #[test]
     fn rolled_back_member_rejects_a_longer_log_of_an_earlier_term() {
@@ -223,6 +224,51 @@ mod tests {
                 ..Message::default()
             };
             assert_eq!(guard.allows(&vote, 10, now), allowed, "{index} {log_term}");
+        }
+    }
+
+    const LOST: LogPosition = LogPosition { index: 3, term: 2 };
+
+    #[test]
+    fn restriction_ends_once_the_log_reaches_the_lost_index_and_term() {
+        let none = LogPosition::default();
+        for (case, terms, expected) in [
+            ("too short", &[2, 2][..], LOST),
+            ("earlier term", &[1, 1, 1, 1], LOST),
+            ("caught up", &[1, 1, 2], none),
+        ] {
+            let mut log = MemLog::with_terms(terms);
+            log.set_lost_position(LOST).unwrap();
+            let mut guard = RollbackGuard::load(&log).unwrap();
+            guard.persist(&mut log).unwrap();
+            assert_eq!(log.lost_position(), Ok(expected), "{case}");
+
+            let granted_vote = Message {
+                msg_type: MessageType::MsgRequestVoteResponse,
+                ..Message::default()
+            };
+            let may_win = guard.allows(&granted_vote, log.last_index(), Instant::now());
+            assert_eq!(may_win, expected == none, "{case}");
+        }
+    }
+
+    #[test]
+    fn restriction_is_stored_once_the_disk_has_space() {
+        let mut log = MemLog::with_terms(&[1]);
+        let mut guard = RollbackGuard {
+            lost: LOST,
+            ..RollbackGuard::default()
+        };
+
+        let broken = DiskError::Broken("I/O error".into());
+        for (write_error, result, is_stored) in [
+            (Some(DiskError::Full("full".into())), Ok(()), false),
+            (Some(broken.clone()), Err(broken), false),
+            (None, Ok(()), true),
+        ] {
+            log.0.with(|log| log.write_error = write_error);
+            assert_eq!(guard.persist(&mut log), result);
+            assert_eq!(log.lost_position() == Ok(LOST), is_stored);
         }
     }
 }

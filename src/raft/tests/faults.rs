@@ -358,3 +358,18 @@ fn process_aborts_when_its_member_fails() {
         "{status}"
     );
 }
+
+#[test]
+fn store_that_must_be_reopened_asks_for_a_restart_instead_of_an_abort() {
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    let error = DiskError::NeedsReopen("no space left on device".into());
+    node.machine
+        .0
+        .with(|recording| recording.write_error = Some(error));
+    node.propose(term, b"unlucky").unwrap();
+
+    let exit_status = block_on(node.member.ended());
+    assert_eq!(exit_status, Err(crate::raft::RaftError::RestartRequired));
+    node.assert_no_fatal_error();
+}

@@ -10,6 +10,7 @@ mod rejections;
 mod rpc;
 mod sim;
 mod single_member;
+mod stepped;
 
 use std::sync::Arc;
 use std::time::Duration;
