@@ -673,4 +673,34 @@ mod tests {
             assert_eq!(reaction, expected, "{cause}");
         }
     }
+
+    #[test]
+    fn interrupted_install_and_full_disk_are_not_fatal() {
+        for (error, is_retried) in [
+            (SnapshotError::Full, true),
+            (SnapshotError::Interrupted, true),
+            (SnapshotError::Corrupt("bad block".into()), false),
+        ] {
+            let error = install_error(error);
+            assert_eq!(matches!(error, DiskError::Full(_)), is_retried, "{error}");
+        }
+    }
+
+    /// Entries that are applied during a flush may have missed it.
+    #[test]
+    fn flush_covers_at_most_the_entries_applied_before_it() {
+        let report = FlushReport {
+            inbox: Arc::default(),
+            applied: 10,
+        };
+        for (flushed, expected) in [(0, 0), (8, 8), (12, 10)] {
+            report.send(flushed);
+            report.inbox.report(|progress| {
+                assert_eq!(
+                    (progress.flush_finished_for, progress.flushed),
+                    (10, expected)
+                );
+            });
+        }
+    }
 }

@@ -189,3 +189,19 @@ impl From<&RaftConfig> for Retention {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn omitted_setting_does_not_drop_the_entries_for_slow_followers() {
+        for (configured, kept) in [(0, 500), (1, 1)] {
+            let config = RaftConfig {
+                log_entries_for_slow_followers: configured,
+                ..RaftConfig::default()
+            };
+            assert_eq!(Retention::from(&config).slow_follower_entries, kept);
+        }
+    }
+}

@@ -514,4 +514,25 @@ mod tests {
         wire.r#type = Some(raftpb::MessageType::MsgSnap as i32);
         assert_eq!(message_from_wire(wire), Err(ConvertError::NoSnapshot));
     }
+
+    #[test]
+    fn snapshot_of_a_joint_configuration_is_rejected() {
+        for (voters_outgoing, learners_next) in [(vec![2], vec![]), (vec![], vec![2])] {
+            let metadata = raftpb::SnapshotMetadata {
+                index: Some(8),
+                term: Some(3),
+                conf_state: Some(raftpb::ConfState {
+                    voters_outgoing,
+                    learners_next,
+                    ..Default::default()
+                }),
+            };
+            let snapshot = raftpb::Snapshot {
+                data: None,
+                metadata: Some(metadata),
+            };
+            let rejected = Err(ConvertError::JointConfiguration(8));
+            assert_eq!(snapshot_from_wire(snapshot), rejected);
+        }
+    }
 }

@@ -589,3 +589,155 @@ impl Cache {
 pub(crate) fn entry_memory_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
+
+#[cfg(test)]
+mod tests {
+    use raft::Storage as _;
+
+    use super::*;
+    use crate::raft::testutil::MemLog;
+
+    /// Returns a log with the entries 1 to 5, of which the first three are applied.
+    fn open_log() -> (LogView<MemLog>, MemLog) {
+        let stored = MemLog::with_terms(&[1; 5]);
+        let log = LogView::new(stored.clone(), 3, &Membership::default());
+        (log, stored)
+    }
+
+    #[test]
+    fn only_an_applied_entry_is_repaired_and_any_other_is_fatal() {
+        type Read = fn(&mut LogView<MemLog>, u64) -> bool;
+        let reads: [(_, Read); 4] = [
+            ("entries", |log, index| {
+                let read = log.entries(index, index + 1, None, GetEntriesContext::empty(true));
+                read == Err(Error::Store(StorageError::LogTemporarilyUnavailable))
+            }),
+            ("term", |log, index| {
+                log.term(index) == Err(Error::Store(StorageError::Compacted))
+            }),
+            ("history", |log, index| {
+                matches!(
+                    log.history(index - 1, index, 5),
+                    Err(HistoryError::Compacted)
+                )
+            }),
+            ("compaction", |log, index| log.compact(index).is_ok()),
+        ];
+
+        for (case, is_tolerated) in reads {
+            for (index, is_applied) in [(3, true), (4, false)] {
+                let (mut log, stored) = open_log();
+                stored.0.with(|stored| {
+                    stored.entries.retain(|entry| entry.index != index);
+                    stored.read_error = Some("checksum mismatch".into());
+                });
+
+                assert_eq!(is_tolerated(&mut log, index), is_applied, "{case} {index}");
+                assert_eq!(
+                    log.take_corruption().is_some(),
+                    is_applied,
+                    "{case} {index}"
+                );
+                assert_eq!(stored.first_index(), 1, "{case} {index}");
+            }
+        }
+    }
+
+    #[test]
+    fn failed_reseal_leads_to_a_repair_unless_the_disk_is_full() {
+        let full = DiskError::Full("full".into());
+        for (error, result) in [
+            (DiskError::Broken("checksum mismatch".into()), Ok(None)),
+            (full.clone(), Err(full)),
+        ] {
+            let (mut log, stored) = open_log();
+            stored.0.with(|stored| stored.write_error = Some(error));
+            assert_eq!(log.reseal(&crate::storage::testutil::ring(), &[]), result);
+            assert_eq!(log.take_corruption().is_some(), result.is_ok());
+        }
+    }
+
+    #[test]
+    fn real_log_restarts_after_a_snapshot() {
+        use crate::storage::dir::state_dir::StateDir;
+        use crate::storage::{RaftStores, testutil};
+
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let stores = RaftStores::open(&dir, &testutil::ring(), &Default::default());
+        let mut stored = stores.unwrap().log;
+        crate::raft::bootstrap(&mut stored, "node", "cluster", "a:1").unwrap();
+
+        let mut log = LogView::new(stored, 0, &Membership::default());
+        log.reset(40, 1, &Membership::default()).unwrap();
+        assert_eq!((log.first_index(), log.last_index()), (Ok(41), Ok(40)));
+        assert_eq!(log.term(40), Ok(1));
+    }
+
+    #[test]
+    fn history_has_only_committed_entries_that_are_still_stored() {
+        let (mut log, _) = open_log();
+        log.compact(2).unwrap();
+        for (from, to, committed, expected) in [
+            (2, 4, 4, "through 4"),
+            (1, 4, 4, "compacted"),
+            (4, 4, 4, "out of bounds"),
+            (2, 5, 4, "out of bounds"),
+            (2, 6, 6, "out of bounds"),
+        ] {
+            let outcome = match log.history(from, to, committed) {
+                Ok(part) => format!("through {}", part.through),
+                Err(error) => error.to_string(),
+            };
+            assert!(outcome.ends_with(expected), "{from} to {to}: {outcome}");
+        }
+    }
+
+    #[test]
+    fn raft_rs_gets_no_entry_outside_the_log() {
+        let (mut log, _) = open_log();
+        let error = |error| Some(Error::Store(error));
+        let no_snapshot = error(StorageError::SnapshotTemporarilyUnavailable);
+        assert_eq!(log.snapshot(0, 2).err(), no_snapshot);
+
+        log.compact(2).unwrap();
+        let read = log.entries(2, 4, None, GetEntriesContext::empty(true));
+        assert_eq!(read.err(), error(StorageError::Compacted));
+        assert_eq!(log.term(1).err(), error(StorageError::Compacted));
+        assert_eq!(log.term(2), Ok(1));
+        assert_eq!(log.term(6).err(), error(StorageError::Unavailable));
+        assert_eq!(log.take_corruption(), None);
+    }
+
+    #[test]
+    fn withheld_entries_are_replicated_but_not_applied() {
+        let (mut log, _) = open_log();
+        log.withhold_committed(true);
+        for (is_for_a_peer, count) in [(true, 2), (false, 0)] {
+            let read = log.entries(4, 6, None, GetEntriesContext::empty(is_for_a_peer));
+            assert_eq!(read.unwrap().len(), count);
+        }
+    }
+
+    #[test]
+    fn cache_returns_no_entry_that_was_replaced() {
+        let entry = |index, term| Entry {
+            index,
+            term,
+            ..Entry::default()
+        };
+        let mut cache = Cache::default();
+        cache.append(&[entry(1, 1), entry(2, 1), entry(3, 1)]);
+
+        cache.append(&[entry(2, 2)]);
+        assert_eq!(cache.range(1, 9, u64::MAX), [entry(1, 1), entry(2, 2)]);
+
+        // Entries are found by their offset, so those before a gap must go.
+        cache.append(&[entry(5, 3)]);
+        assert_eq!(
+            [2, 3, 5].map(|index| cache.term(index)),
+            [None, None, Some(3)]
+        );
+        assert_eq!(cache.bytes, ENTRY_OVERHEAD_BYTES);
+    }
+}

@@ -221,12 +221,15 @@ impl ConfChanges {
 mod tests {
     use super::*;
 
-    #[test]
-    fn removal_is_dropped_if_its_caller_stops_waiting_during_the_probe() {
-        let member = |raft_id| RaftMember {
+    fn member(raft_id: u64) -> RaftMember {
+        RaftMember {
             raft_id,
             ..RaftMember::default()
-        };
+        }
+    }
+
+    #[test]
+    fn removal_is_dropped_if_its_caller_stops_waiting_during_the_probe() {
         let mut members = Members::default();
         let mut voters = Vec::new();
         for raft_id in [1, 2] {
@@ -246,5 +249,73 @@ mod tests {
             assert!(changes.begin(change, &members, false, 0, now));
             assert_eq!(changes.poll(1, voters.clone(), now).is_some(), is_waiting);
         }
+    }
+
+    #[test]
+    fn removal_fails_unless_the_remaining_voter_responds_and_has_caught_up() {
+        use MessageType::{MsgAppendResponse, MsgHeartbeatResponse, MsgRequestPreVote};
+        const COMMITTED: u64 = 10;
+        let members = Members::new([1, 2, 3].map(member).into(), Vec::new());
+        let now = Instant::now();
+        let deadline = now + std::time::Duration::from_secs(1);
+
+        for (case, msg_type, matched, is_approved) in [
+            ("heartbeat", MsgHeartbeatResponse, COMMITTED, true),
+            ("append", MsgAppendResponse, COMMITTED, true),
+            ("behind", MsgHeartbeatResponse, COMMITTED - 1, false),
+            ("campaigning", MsgRequestPreVote, COMMITTED, false),
+        ] {
+            let mut changes = ConfChanges::default();
+            let (change, mut result) = Change::new(ChangeKind::Remove, member(3));
+            assert!(changes.begin(change, &members, false, COMMITTED, deadline));
+            changes.observe(&Message {
+                msg_type,
+                from: 2,
+                ..Message::default()
+            });
+
+            let voters = members.voters().map(|raft_id| Voter {
+                raft_id,
+                reachable: true,
+                faulty: false,
+            });
+            let voters: Vec<_> = voters.map(|voter| (voter, matched)).collect();
+            let entry = changes.poll(1, voters.clone(), now);
+            assert_eq!(entry.is_some(), is_approved, "{case}");
+            assert!(result.try_recv().is_err(), "{case}");
+
+            assert!(changes.poll(1, voters, deadline).is_none(), "{case}");
+            let refusal = (!is_approved).then_some(Err(RaftError::CannotRemoveMember.into()));
+            assert_eq!(result.try_recv().ok(), refusal, "{case}");
+        }
+    }
+
+    #[test]
+    fn change_blocks_others_until_its_own_entry_is_applied() {
+        let members = Members::new(vec![member(1)], Vec::new());
+        let (mut changes, now) = (ConfChanges::default(), Instant::now());
+        let begin = |changes: &mut ConfChanges, raft_id| {
+            let (change, result) = Change::new(ChangeKind::AddLearner, member(raft_id));
+            changes.begin(change, &members, false, 0, now);
+            result
+        };
+        let applied = |id| convert::conf_change(id, ChangeKind::AddLearner, &member(2));
+
+        let invalid = Ok(Err(RaftError::IdExists.into()));
+        assert_eq!(begin(&mut changes, 1).try_recv(), invalid);
+
+        // An earlier change, with ID 0, is applied before and after this one is proposed.
+        let mut result = begin(&mut changes, 2);
+        changes.observe_applied(&applied(0));
+        assert!(changes.poll(1, Vec::new(), now).is_some());
+        changes.observe_applied(&applied(0));
+        assert!(result.try_recv().is_err());
+        assert_eq!(
+            begin(&mut changes, 3).try_recv(),
+            Ok(Err(ChangeError::Busy))
+        );
+
+        changes.observe_applied(&applied(1));
+        assert_eq!(result.try_recv(), Ok(Ok(())));
     }
 }

@@ -162,3 +162,125 @@ impl Learners {
         stalled
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::types::RaftMember;
+    use crate::raft::convert::{ChangeKind, conf_change};
+
+    const LEARNER: u64 = 2;
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A leader that began to track its learner at commit index 100.
+    struct Leader {
+        learners: Learners,
+        members: Members,
+        now: Instant,
+        is_connected: bool,
+    }
+
+    impl Leader {
+        fn new() -> Leader {
+            let learner = RaftMember {
+                raft_id: LEARNER,
+                ..RaftMember::default()
+            };
+            let mut members = Members::default();
+            let kind = ChangeKind::AddLearner;
+            members.apply_change(kind, &conf_change(0, kind, &learner));
+
+            let mut leader = Leader {
+                learners: Learners::new(10 * SECOND, 60 * SECOND),
+                members,
+                now: Instant::now(),
+                is_connected: true,
+            };
+            leader.tick(0, 100);
+            leader
+        }
+
+        /// Lets time pass, and returns the learner to remove.
+        fn tick(&mut self, seconds: u32, committed: u64) -> Option<u64> {
+            self.now += seconds * SECOND;
+            let is_connected = |_| self.is_connected;
+            self.learners
+                .tick(&self.members, committed, is_connected, self.now)
+        }
+
+        /// Receives the learner's report, and returns whether to promote it.
+        fn report(&mut self, applied: u64, out_of_space: bool) -> bool {
+            let mut message = Message {
+                msg_type: MessageType::MsgHeartbeatResponse,
+                from: LEARNER,
+                ..Message::default()
+            };
+            attach_report(&mut message, applied, out_of_space);
+            self.learners.observe(&message, self.now)
+        }
+
+        fn send_snapshot(&mut self, bytes: u64) {
+            self.learners
+                .record_snapshot_progress(LEARNER, bytes, self.now);
+        }
+    }
+
+    #[test]
+    fn learner_is_promoted_once_it_has_applied_a_recent_commit_index() {
+        // The commit index has risen to 200 meanwhile.
+        for (case, seconds, applied, out_of_space, is_promoted) in [
+            ("caught up", 9, 100, false, true),
+            ("behind", 9, 99, false, false),
+            ("out of space", 9, 100, true, false),
+            ("too late", 10, 199, false, false),
+            ("caught up later", 10, 200, false, true),
+        ] {
+            let mut leader = Leader::new();
+            leader.tick(seconds, 200);
+            assert_eq!(leader.report(applied, out_of_space), is_promoted, "{case}");
+        }
+    }
+
+    #[test]
+    fn stored_entries_do_not_promote_a_learner() {
+        let mut leader = Leader::new();
+        let acknowledgement = Message {
+            msg_type: MessageType::MsgAppendResponse,
+            from: LEARNER,
+            index: 100,
+            ..Message::default()
+        };
+        assert!(!leader.learners.observe(&acknowledgement, leader.now));
+    }
+
+    #[test]
+    fn learner_is_removed_a_minute_after_its_last_progress() {
+        let install = |leader: &mut Leader| {
+            leader.send_snapshot(1);
+            leader.learners.record_snapshot_delivered(LEARNER);
+        };
+        let deliver_nothing =
+            |leader: &mut Leader| leader.learners.record_snapshot_delivered(LEARNER);
+
+        // Each event happens after 30 s. The last column is the time from then to the removal.
+        let rows: [(_, fn(&mut Leader), _, _); 8] = [
+            ("no progress", |it| _ = it.report(0, false), true, 30),
+            ("applies", |it| _ = it.report(1, false), true, 60),
+            ("out of space", |it| _ = it.report(0, true), true, 60),
+            ("stores a chunk", |it| it.send_snapshot(1), true, 60),
+            ("stores no chunk", |it| it.send_snapshot(0), true, 30),
+            ("has no snapshot", deliver_nothing, true, 30),
+            ("installs", install, true, 600),
+            ("died while installing", install, false, 60),
+        ];
+        for (case, event, is_connected, seconds) in rows {
+            let mut leader = Leader::new();
+            leader.is_connected = is_connected;
+            leader.tick(30, 100);
+            event(&mut leader);
+
+            assert_eq!(leader.tick(seconds - 1, 100), None, "{case}");
+            assert_eq!(leader.tick(1, 100), Some(LEARNER), "{case}");
+        }
+    }
+}

@@ -471,4 +471,40 @@ mod tests {
         let after = QuorumStatus::of([true, true, false, true]);
         assert_eq!(after.to_string(), "3 of 4 reachable, 3 needed");
     }
+
+    #[test]
+    fn change_without_a_raft_id_or_a_readable_member_is_ignored() {
+        let unreadable = raftpb::ConfChange {
+            context: Some(vec![0xff]),
+            ..conf_change(0, Add, &member(1, "n", "a:1"))
+        };
+        for change in [conf_change(0, Add, &member(0, "n", "a:1")), unreadable] {
+            let mut members = Members::default();
+            assert!(!members.apply_change(Add, &change));
+            assert!(members.is_empty());
+        }
+    }
+
+    #[test]
+    fn only_healthy_voters_add_to_the_failure_tolerance() {
+        let healthy = MemberStatus {
+            reachable: true,
+            ..MemberStatus::default()
+        };
+        let rows: [(_, fn(&mut MemberStatus), _); 5] = [
+            ("healthy", |_| {}, 1),
+            ("unreachable", |third| third.reachable = false, 0),
+            ("stalled", |third| third.stalled = true, 0),
+            ("damaged", |third| third.damaged = true, 0),
+            ("learner", |third| third.learner = true, 0),
+        ];
+        for (case, change, tolerance) in rows {
+            let mut status = StatusResponse {
+                members: vec![healthy.clone(); 3],
+                ..StatusResponse::default()
+            };
+            change(&mut status.members[2]);
+            assert_eq!(failure_tolerance(&status), tolerance, "{case}");
+        }
+    }
 }

@@ -295,4 +295,36 @@ mod tests {
         let plan = ForcePlan::new(&create_log(&dir, &[], 0), &Membership::default(), 0);
         assert!(matches!(plan, Err(ForceError::NoData)), "{plan:?}");
     }
+
+    #[test]
+    fn restored_backup_needs_no_admission_and_may_start_detached() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let mut log = create_log(&dir, &[1, 3], 2);
+        log.set_marker(RESTORED_MARKER, Some("yes")).unwrap();
+
+        let plan = ForcePlan::new(&log, &Membership::default(), 0).unwrap();
+        plan.execute(&mut log, "b:1", /* detached */ true).unwrap();
+        assert!(log.epoch().unwrap().is_detached());
+    }
+
+    #[test]
+    fn lost_position_survives_a_restart_but_not_a_recovery() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let lost = LogPosition { index: 20, term: 4 };
+        create_log(&dir, &[1, 2, 3], 3)
+            .set_lost_position(lost)
+            .unwrap();
+
+        let mut log = open(&dir);
+        assert_eq!(log.lost_position(), Ok(lost));
+        log.set_lost_position(LogPosition::default()).unwrap();
+        assert_eq!(log.lost_position(), Ok(LogPosition::default()));
+
+        log.set_lost_position(lost).unwrap();
+        let plan = ForcePlan::new(&log, &Membership::default(), 0).unwrap();
+        plan.execute(&mut log, "b:1", false).unwrap();
+        assert_eq!(log.lost_position(), Ok(LogPosition::default()));
+    }
 }

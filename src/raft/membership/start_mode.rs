@@ -615,6 +615,16 @@ mod tests {
         start.check(one_leader, AT_ONCE, Ok(Join(None)));
         let two_leaders = peers([recovered(live()), live()]);
         start.check(two_leaders, AT_ONCE, Err(AmbiguousJoin(addr(), addr())));
+        start.check(peers([live(), live()]), AT_ONCE, Ok(Join(None)));
+
+        // The error names the recovered side first.
+        let old = PeerReport {
+            addr: "old".into(),
+            ..live()
+        };
+        let refused = || Err(AmbiguousJoin(addr(), "old".into()));
+        start.check(peers([old.clone(), recovered(live())]), AT_ONCE, refused());
+        start.check(peers([recovered(live()), old]), AT_ONCE, refused());
     }
 
     #[test]
@@ -634,7 +644,8 @@ mod tests {
 
         // The error says whether a peer has responded, because the remedy depends on that.
         let error = StartError::Corrupt { has_peers: true };
-        Start(Corrupt, PLAIN).check(peers([live()]), AT_ONCE, Err(error));
+        Start(Corrupt, PLAIN).check(peers([live()]), AT_ONCE, Err(error.clone()));
+        Start(Corrupt, PLAIN).check(opaque(OpaquePeer::Engine), AT_ONCE, Err(error));
         let error = StartError::Corrupt { has_peers: false };
         Start(Corrupt, FLAG).check(peers([]), AT_ONCE, Err(error));
     }
@@ -643,6 +654,7 @@ mod tests {
     fn member_resumes_unless_it_is_a_copy_or_removed() {
         let start = Start(Intact(own_log()), PLAIN);
         start.check(peers([]), AT_ONCE, Ok(Resume));
+        start.check(peers([ahead(live())]), AT_ONCE, Ok(Resume));
         start.check(peers([copy()]), AT_ONCE, Err(Duplicate(addr())));
 
         // Neither another epoch nor a recovery in progress keeps a member from resuming.
@@ -748,8 +760,9 @@ mod tests {
         });
         let (plain, flag) = (Start(sole, PLAIN), Start(sole, FLAG));
 
-        // A sole member has no peers to wait for.
+        // A sole member waits only if a peer responds.
         Start(sole, COMMAND).check(peers([]), AT_ONCE, Ok(FORCED));
+        Start(sole, COMMAND).check(peers([idle()]), AFTER_ELECTION, Ok(FORCED));
 
         // A peer with a leader and a later log shows that the group has grown. The starting manager
         // would elect itself, and be a second leader.
@@ -760,6 +773,7 @@ mod tests {
         // A peer of another epoch does not show that. Nor do two peers, of which one has a leader
         // and the other a later log.
         plain.check(peers([recovered(live())]), AT_ONCE, Ok(Resume));
+        plain.check(peers([recovered(ahead(live()))]), AT_ONCE, Ok(Resume));
         plain.check(peers([live(), ahead(idle())]), AT_ONCE, Ok(Resume));
     }
 
@@ -785,5 +799,13 @@ mod tests {
         drill.check(peers([]), AFTER_PROBES, Ok(FORCED));
         drill.check(peers([live()]), AFTER_PROBES, Ok(DETACHED));
         drill.check(opaque(OpaquePeer::Locked), AFTER_PROBES, Ok(DETACHED));
+
+        // A new address alone makes no drill.
+        let member = Intact(LocalLog {
+            restored: false,
+            ..moved
+        });
+        let successor = peers([recovered(live())]);
+        Start(member, FLAG).check(successor, AFTER_PROBES, Err(LeftBehind(addr())));
     }
 }
