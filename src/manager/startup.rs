@@ -759,8 +759,11 @@ mod tests {
     /// A copy of a state directory finds its original only by a probe of the advertised address.
     #[test]
     fn only_the_addresses_of_this_host_are_local() {
-        for interface in if_addrs::get_if_addrs().unwrap() {
-            assert!(is_local(interface.ip()), "{}", interface.name);
+        // An interface may go away meanwhile, such as the bridge of a container network.
+        let interfaces = || if_addrs::get_if_addrs().unwrap();
+        for ip in interfaces().iter().map(|interface| interface.ip()) {
+            let is_gone = || interfaces().iter().all(|interface| interface.ip() != ip);
+            assert!(is_local(ip) || is_gone(), "{ip}");
         }
         assert!(is_local([127, 0, 0, 2].into()));
         assert!(!is_local([203, 0, 113, 77].into()));
