@@ -156,8 +156,7 @@ mod tests {
         let dir = dir.path();
         let roots = roots_of_every_kind(dir);
 
-        // Two of the roots are our own, and OpenSSL has made the others with EC and RSA keys. Write
-        // them to files, from which OpenSSL verifies.
+        // Write the roots to files, from which OpenSSL verifies.
         let write = |name: &str, content: &[u8]| std::fs::write(dir.join(name), content).unwrap();
         for (name, root) in &roots {
             write(&format!("{name}.root"), root.roots_pem());

@@ -33,6 +33,10 @@ fn new_root() -> RootCa {
     RootCa::generate(now()).unwrap()
 }
 
+fn root_expired_yesterday() -> RootCa {
+    RootCa::generate(now() - DAY * (ROOT_DAYS + 1)).unwrap()
+}
+
 fn first(pem: &[u8]) -> Certificate {
     Certificate::parse_bundle(pem).unwrap().swap_remove(0)
 }
@@ -169,7 +173,7 @@ fn node_cannot_issue_certificates() {
 #[test]
 fn expired_chain_needs_a_trusted_root_and_a_time_when_all_of_it_was_valid() {
     let (root, foreign) = (new_root(), new_root());
-    let expired_yesterday = RootCa::generate(now() - DAY * (ROOT_DAYS + 1)).unwrap();
+    let expired_yesterday = root_expired_yesterday();
 
     for (row, signer, leaf_age_days, is_accepted) in [
         ("intermediate expired", &root, 2, true),
@@ -215,7 +219,7 @@ fn intermediates_must_be_a_valid_chain_to_a_root() {
     let [root, middle, last] = [(); 3].map(|()| new_root());
     let upper = root.cross_sign(middle.roots_pem()).unwrap();
     let lower = middle.cross_sign(last.roots_pem()).unwrap();
-    let expired = RootCa::generate(now() - DAY * (ROOT_DAYS + 1)).unwrap();
+    let expired = root_expired_yesterday();
     let with = |intermediates: &[u8]| {
         let roots = root.roots_pem();
         RootCa::new(
@@ -272,7 +276,7 @@ fn signer_must_be_valid_intact_and_named_by_the_first_intermediate() {
     // The root's signature does not excuse a weak or an expired signing certificate.
     let mut weak = content_of(&parsed);
     weak.public_key = AnyRef::from_der(&weak_key).unwrap();
-    let expired = RootCa::generate(now() - DAY * (ROOT_DAYS + 1)).unwrap();
+    let expired = root_expired_yesterday();
     for (certificate, expected) in [
         (signed_by(&root, &weak), "exponent 1"),
         (root.cross_sign(expired.roots_pem()).unwrap(), "expired"),

@@ -36,6 +36,11 @@ async fn force(
     Box::pin(start_member(&config, Some(request))).await
 }
 
+/// Requests a recovery that must be refused, and returns the error.
+async fn refusal(host: &Host, request: RecoveryRequest) -> ManagerError {
+    force(host, request, &[]).await.err().unwrap()
+}
+
 #[test]
 fn recovery_is_not_forced_beside_a_leader() {
     in_own_process(async {
@@ -43,10 +48,7 @@ fn recovery_is_not_forced_beside_a_leader() {
         let leader = FakePeer::start(&host).await;
         host.write_group(&[leader.member(PEER_ID)]);
 
-        let error = force(&host, RecoveryRequest::Command, &[])
-            .await
-            .err()
-            .unwrap();
+        let error = refusal(&host, RecoveryRequest::Command).await;
         assert!(
             matches!(error, ManagerError::Start(StartError::ClusterAlive(_))),
             "{error}"
@@ -69,10 +71,7 @@ fn engines_prevent_a_recovery_only_with_a_quorum_of_members() {
         let second = FakePeer::engine(&host).await;
         host.write_group(&[first.member(1), second.member(2)]);
 
-        let error = force(&host, RecoveryRequest::Flag, &[])
-            .await
-            .err()
-            .unwrap();
+        let error = refusal(&host, RecoveryRequest::Flag).await;
         assert!(
             matches!(error, ManagerError::Start(StartError::EngineQuorum(_))),
             "{error}"
@@ -139,10 +138,7 @@ fn backup_runs_beside_its_cluster_only_detached_and_at_a_new_address() {
         stores.log.set_marker(RESTORED_MARKER, Some("")).unwrap();
         drop(stores);
 
-        let error = force(&host, RecoveryRequest::Command, &[])
-            .await
-            .err()
-            .unwrap();
+        let error = refusal(&host, RecoveryRequest::Command).await;
         assert!(error.to_string().contains("runs this cluster"), "{error}");
 
         host.remote = listen().await;

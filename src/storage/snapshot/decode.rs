@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn snapshot_is_complete_only_at_the_end_of_a_top_level_field() {
-        let version = vec![(FIELD_VERSION << 3) as u8, 0];
+        let version = [(FIELD_VERSION << 3) as u8, 0];
         let membership = ClusterSnapshot {
             removed: vec![3],
             ..ClusterSnapshot::default()
