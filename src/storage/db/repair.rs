@@ -263,6 +263,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn bad_sector_ends_a_file_without_failing_the_repair() {
+        // No memory is mapped at address 0, so the read fails with EIO, as on a bad sector.
+        let content = read_until_damage(Path::new("/proc/self/mem")).unwrap();
+        assert!(content.is_empty());
+    }
+
     /// A salvage would otherwise drop the rows of a file that is merely inaccessible.
     #[test]
     fn repair_fails_on_a_file_that_it_cannot_access() {

@@ -695,7 +695,7 @@ mod tests {
     use super::*;
     use crate::api::types::{Resource, Service};
     use crate::storage::By;
-    use crate::storage::tests::support::{annotations, ids, service};
+    use crate::storage::tests::support::{annotations, ids, node, service};
     use crate::storage::testutil::{TestStore, ring};
 
     #[test]
@@ -746,6 +746,22 @@ mod tests {
         ] {
             assert!(report.contains(loss), "{report}");
         }
+    }
+
+    /// Unlike the names of services, hostnames need not be unique.
+    #[test]
+    fn nodes_with_one_hostname_are_all_kept() {
+        let [source, target] = [(); 2].map(|()| TestStore::without_proposer());
+        let db = source.db();
+        let mut changes = db.changes();
+        for (id, index) in [("older", 1), ("younger", 2)] {
+            let payload = node(id, "host").encode_to_vec();
+            rows::put(&mut changes, &keys::row(Table::Node, id), index, &payload).unwrap();
+        }
+        changes.commit().unwrap();
+
+        copy_table(&db.view(), Table::Node, &target).unwrap();
+        assert_eq!(ids::<Node>(&target, By::All), ["older", "younger"]);
     }
 
     #[test]

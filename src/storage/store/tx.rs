@@ -538,8 +538,10 @@ pub(super) fn name_key(table: Table, name: &str) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::Service;
     use crate::storage::dir::space::Unit;
-    use crate::storage::tests::support::{service, task};
+    use crate::storage::tables::Schema as _;
+    use crate::storage::tests::support::{create, service, task};
     use crate::storage::testutil::TestStore;
 
     fn begin(store: &TestStore, shortage: Option<Shortage>) -> Tx {
@@ -549,6 +551,29 @@ mod tests {
         };
         let state = store.inner.state.load_full();
         Tx::new(state, Arc::default(), Mode::Propose(Some(stamp)))
+    }
+
+    #[tokio::test]
+    async fn scan_sees_the_changes_of_its_own_transaction() {
+        let store = TestStore::new();
+        for id in ["a", "c", "d"] {
+            create(&store, service(id, &format!("stored-{id}"))).await;
+        }
+
+        // New rows lie between the stored ones and after them.
+        let mut tx = begin(&store, None);
+        tx.create(service("b", "created")).unwrap();
+        let renamed = Service {
+            meta: tx.get::<Service>("c").unwrap().unwrap().meta,
+            ..service("c", "renamed")
+        };
+        tx.update(renamed).unwrap();
+        tx.delete::<Service>("d").unwrap();
+        tx.create(service("e", "appended")).unwrap();
+
+        let found = tx.find::<Service>(By::All).unwrap();
+        let names: Vec<_> = found.iter().filter_map(|service| service.name()).collect();
+        assert_eq!(names, ["stored-a", "created", "renamed", "appended"]);
     }
 
     #[test]
