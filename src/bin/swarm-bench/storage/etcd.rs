@@ -5,9 +5,11 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use http::uri::PathAndQuery;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
@@ -91,6 +93,21 @@ impl EtcdCluster {
             .arg(file)
             .args(self.members[0].flags(&self.peers()));
         command
+    }
+
+    /// Waits until the cluster has decided on its version, which can take some seconds after a
+    /// restore. A member that joins earlier exits as "incompatible with current running cluster".
+    pub async fn wait_for_version(&self) -> Result<()> {
+        let address = self.members[0].peer_url.trim_start_matches("http://");
+        retry(TIMEOUT, async || {
+            let mut stream = TcpStream::connect(address).await?;
+            stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await?;
+            ensure!(!response.contains("not_decided"), "etcd has no version");
+            Ok(())
+        })
+        .await
     }
 
     /// Adds a member as a learner, and promotes it once it has caught up, as `swarmd` does.

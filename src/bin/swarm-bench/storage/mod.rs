@@ -211,6 +211,11 @@ impl Bench {
                 let client = servers.client().await?;
                 record("restore", meter.finish(&servers.pids()?).await?);
 
+                // This wait belongs to neither step.
+                if let Servers::Etcd(cluster) = &servers {
+                    cluster.wait_for_version().await?;
+                }
+
                 // The final write needs the vote of the new member.
                 let meter = Meter::start(&servers.pids()?)?;
                 servers.join().await?;
