@@ -138,25 +138,6 @@ fn drain_converges() {
     .run_with_leader_change_at_every_step();
 }
 
-#[test]
-fn global_service_converges() {
-    Scenario {
-        mode: Mode::Global(GlobalService {}),
-        is_job: false,
-        event: |world| {
-            set_node(world, "n1", NodeState::Ready, Availability::Drain);
-            set_node(world, "n2", NodeState::Ready, Availability::Pause);
-            set_node(world, "n4", NodeState::Ready, Availability::Active);
-        },
-        running_max: 4,
-        running_per_node_max: 1,
-        check_final_state: |world| {
-            assert_eq!(nodes_of_tasks_in(world, RUNNING), ["n2", "n3", "n4"])
-        },
-    }
-    .run_with_leader_change_at_every_step();
-}
-
 fn scale(world: &World, replicas: u64) {
     let mut service = world.get::<Service>("web").expect("service");
     let spec = service.spec.get_or_insert_default();
@@ -232,6 +213,26 @@ mod integration {
             running_per_node_max: 1,
             check_final_state: |world| {
                 assert_eq!(nodes_of_tasks_in(world, COMPLETE), ["n1", "n2", "n3", "n4"])
+            },
+        }
+        .run_with_leader_change_at_every_step();
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn global_service_converges() {
+        Scenario {
+            mode: Mode::Global(GlobalService {}),
+            is_job: false,
+            event: |world| {
+                set_node(world, "n1", NodeState::Ready, Availability::Drain);
+                set_node(world, "n2", NodeState::Ready, Availability::Pause);
+                set_node(world, "n4", NodeState::Ready, Availability::Active);
+            },
+            running_max: 4,
+            running_per_node_max: 1,
+            check_final_state: |world| {
+                assert_eq!(nodes_of_tasks_in(world, RUNNING), ["n2", "n3", "n4"])
             },
         }
         .run_with_leader_change_at_every_step();

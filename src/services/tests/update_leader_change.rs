@@ -143,18 +143,6 @@ impl Scenario {
     }
 }
 
-#[test]
-fn start_first_rollback_stays_within_limits() {
-    Scenario {
-        order: UpdateOrder::StartFirst,
-        image: "fails",
-        limits: Limits { down: 0, extra: 1 },
-        final_state: UpdateState::RollbackCompleted,
-        final_image: "v1",
-    }
-    .run_with_leader_change_at_every_step();
-}
-
 /// Changes the leader, and leaves the record of the rollout as another version or a fault might.
 fn change_leader_with_record(world: &mut World, fault: &str) {
     world.stop();
@@ -179,56 +167,6 @@ fn change_leader_with_record(world: &mut World, fault: &str) {
         world.remove::<Resource>("web");
     }
     world.change_leader();
-}
-
-#[test]
-fn rollout_is_rebuilt_without_restarting_a_task() {
-    let deploy = |world: &World, image: &str| {
-        world.update_service_spec("web", |spec| {
-            let task = spec.task.get_or_insert_default();
-            task.runtime = Some(Runtime::Container(ContainerSpec {
-                image: image.to_owned(),
-                ..ContainerSpec::default()
-            }));
-            task.restart = Some(RestartPolicy::default());
-        });
-        world.get::<Service>("web").expect("the service exists")
-    };
-    // The revision, the phase in which it ends, the tasks that it creates, and the last good image.
-    let revisions = [
-        ("v2", Phase::Completed, REPLICAS, "v2"),
-        ("fails", Phase::Paused, 1, "image"),
-    ];
-    for (revision, phase, created, last_good) in revisions {
-        for fault in ["dropped", "missing", "stale", "unreadable"] {
-            for delay_ms in [0, 700, 60_000] {
-                let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
-                let mut web = service("web");
-                let replicas = REPLICAS as u64;
-                web.spec.get_or_insert_default().mode =
-                    Some(Mode::Replicated(ReplicatedService { replicas }));
-                world.put(web);
-                world.advance(Duration::from_secs(10));
-                deploy(&world, revision);
-                if delay_ms > 0 {
-                    world.advance(Duration::from_millis(delay_ms));
-                }
-                change_leader_with_record(&mut world, fault);
-                world.advance(Duration::from_secs(60));
-
-                let case = format!("{revision}, {fault} after {delay_ms} ms\n{}", world.trace);
-                let web = world.get::<Service>("web").expect("the service exists");
-                assert_eq!(Phase::of(&web), phase, "{case}");
-                assert_eq!(world.names.len(), REPLICAS + created, "{case}");
-                let web = deploy(&world, "v3");
-                assert_eq!(
-                    web.previous_spec().task().container().image,
-                    last_good,
-                    "{case}"
-                );
-            }
-        }
-    }
 }
 
 /// The task history limit is zero, but the reaper must keep the completed task. Otherwise a new
@@ -298,5 +236,69 @@ mod integration {
             final_image: "v2",
         }
         .run_with_leader_change_at_every_step();
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn start_first_rollback_stays_within_limits() {
+        Scenario {
+            order: UpdateOrder::StartFirst,
+            image: "fails",
+            limits: Limits { down: 0, extra: 1 },
+            final_state: UpdateState::RollbackCompleted,
+            final_image: "v1",
+        }
+        .run_with_leader_change_at_every_step();
+    }
+
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn rollout_is_rebuilt_without_restarting_a_task() {
+        let deploy = |world: &World, image: &str| {
+            world.update_service_spec("web", |spec| {
+                let task = spec.task.get_or_insert_default();
+                task.runtime = Some(Runtime::Container(ContainerSpec {
+                    image: image.to_owned(),
+                    ..ContainerSpec::default()
+                }));
+                task.restart = Some(RestartPolicy::default());
+            });
+            world.get::<Service>("web").expect("the service exists")
+        };
+        // The revision, the phase in which it ends, the tasks that it creates, and the last good image.
+        let revisions = [
+            ("v2", Phase::Completed, REPLICAS, "v2"),
+            ("fails", Phase::Paused, 1, "image"),
+        ];
+        for (revision, phase, created, last_good) in revisions {
+            for fault in ["dropped", "missing", "stale", "unreadable"] {
+                for delay_ms in [0, 700, 60_000] {
+                    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+                    let mut web = service("web");
+                    let replicas = REPLICAS as u64;
+                    web.spec.get_or_insert_default().mode =
+                        Some(Mode::Replicated(ReplicatedService { replicas }));
+                    world.put(web);
+                    world.advance(Duration::from_secs(10));
+                    deploy(&world, revision);
+                    if delay_ms > 0 {
+                        world.advance(Duration::from_millis(delay_ms));
+                    }
+                    change_leader_with_record(&mut world, fault);
+                    world.advance(Duration::from_secs(60));
+
+                    let case = format!("{revision}, {fault} after {delay_ms} ms\n{}", world.trace);
+                    let web = world.get::<Service>("web").expect("the service exists");
+                    assert_eq!(Phase::of(&web), phase, "{case}");
+                    assert_eq!(world.names.len(), REPLICAS + created, "{case}");
+                    let web = deploy(&world, "v3");
+                    assert_eq!(
+                        web.previous_spec().task().container().image,
+                        last_good,
+                        "{case}"
+                    );
+                }
+            }
+        }
     }
 }

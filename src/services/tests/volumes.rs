@@ -304,31 +304,6 @@ fn every_service_that_shares_a_volume_name_has_a_home() {
     assert_eq!(world.volumes().unwrap().matches("@n1").count(), 40);
 }
 
-/// Without affinity, both orders would choose an empty node. In a stop-first update, the new task
-/// must also wait for the port of its predecessor.
-#[test]
-fn update_keeps_the_node_whenever_the_leader_changes() {
-    for settings in [
-        "update.order=start-first",
-        "update.order=stop-first port=\"host:80\"",
-    ] {
-        for step in (0..24).step_by(3) {
-            let mut world = World::with_nodes(&["n3"], /* history_limit */ 5);
-            let services = format!("service db volume=data version=1 {settings}\nservice other");
-            run(&mut world, &services);
-            run(&mut world, "node n1\nnode n2");
-            world.interleave = true;
-            world.update_service_spec("db", |spec| {
-                spec.task.get_or_insert_default().force_update = 1;
-            });
-            world.run_with_leader_changes(&[step], |_, _| {});
-            let nodes = Vec::from_iter(world.tasks().into_iter().map(|task| task.node_id.clone()));
-            assert_eq!(nodes, ["n3"; 3], "{settings} {step}\n{}", world.trace);
-            assert_eq!(world.volumes().unwrap(), "data/1: db@n3\n");
-        }
-    }
-}
-
 #[test]
 fn doctor_warns_of_start_first_unless_the_task_stops_first() {
     let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
@@ -362,33 +337,66 @@ fn long_constraints_are_a_pin_of_bounded_size() {
     assert!(pin.constraints.concat().len() < 100, "{pin:?}");
 }
 
-#[test]
-fn undecodable_record_holds_back_only_its_own_task() {
-    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
-    run(
-        &mut world,
-        "default-affinity require\nservice db volume=data delay=0s",
-    );
-    world.stop();
-    let id = LocalVolume::id_of(("data", 1));
-    let mut row = world.get::<Resource>(&id).unwrap();
-    row.payload.get_or_insert_default().value = vec![0xff];
-    world.put(row.clone());
-    world.change_leader();
+mod integration {
+    use super::*;
 
-    run(&mut world, "node n2\nnode n1 drain\nadvance 1s");
-    let on_n1 = By::NodeId("n1".into());
-    let old = world.store.view(|view| view.find::<Task>(on_n1)).unwrap();
-    assert_eq!(old[0].status().state(), TaskState::Shutdown);
-    run(
-        &mut world,
-        "update db image=v2 volume=data\nservice other volume=more",
-    );
-    run(&mut world, "update other image=v2\nadvance 2s");
-    let on_n2 = By::NodeId("n2".into());
-    let mut tasks = world.store.view(|view| view.find::<Task>(on_n2)).unwrap();
-    tasks.retain(|task| task.status().state() >= TaskState::Running);
-    let started = Vec::from_iter(tasks.iter().map(|task| task.service_id.as_str()));
-    assert_eq!(started, ["other", "other"], "{}", world.trace);
-    assert_eq!(world.get::<Resource>(&id).unwrap().payload, row.payload);
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn undecodable_record_holds_back_only_its_own_task() {
+        let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+        run(
+            &mut world,
+            "default-affinity require\nservice db volume=data delay=0s",
+        );
+        world.stop();
+        let id = LocalVolume::id_of(("data", 1));
+        let mut row = world.get::<Resource>(&id).unwrap();
+        row.payload.get_or_insert_default().value = vec![0xff];
+        world.put(row.clone());
+        world.change_leader();
+
+        run(&mut world, "node n2\nnode n1 drain\nadvance 1s");
+        let on_n1 = By::NodeId("n1".into());
+        let old = world.store.view(|view| view.find::<Task>(on_n1)).unwrap();
+        assert_eq!(old[0].status().state(), TaskState::Shutdown);
+        run(
+            &mut world,
+            "update db image=v2 volume=data\nservice other volume=more",
+        );
+        run(&mut world, "update other image=v2\nadvance 2s");
+        let on_n2 = By::NodeId("n2".into());
+        let mut tasks = world.store.view(|view| view.find::<Task>(on_n2)).unwrap();
+        tasks.retain(|task| task.status().state() >= TaskState::Running);
+        let started = Vec::from_iter(tasks.iter().map(|task| task.service_id.as_str()));
+        assert_eq!(started, ["other", "other"], "{}", world.trace);
+        assert_eq!(world.get::<Resource>(&id).unwrap().payload, row.payload);
+    }
+
+    /// Without affinity, both orders would choose an empty node. In a stop-first update, the new task
+    /// must also wait for the port of its predecessor.
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn update_keeps_the_node_whenever_the_leader_changes() {
+        for settings in [
+            "update.order=start-first",
+            "update.order=stop-first port=\"host:80\"",
+        ] {
+            for step in (0..24).step_by(3) {
+                let mut world = World::with_nodes(&["n3"], /* history_limit */ 5);
+                let services =
+                    format!("service db volume=data version=1 {settings}\nservice other");
+                run(&mut world, &services);
+                run(&mut world, "node n1\nnode n2");
+                world.interleave = true;
+                world.update_service_spec("db", |spec| {
+                    spec.task.get_or_insert_default().force_update = 1;
+                });
+                world.run_with_leader_changes(&[step], |_, _| {});
+                let nodes =
+                    Vec::from_iter(world.tasks().into_iter().map(|task| task.node_id.clone()));
+                assert_eq!(nodes, ["n3"; 3], "{settings} {step}\n{}", world.trace);
+                assert_eq!(world.volumes().unwrap(), "data/1: db@n3\n");
+            }
+        }
+    }
 }

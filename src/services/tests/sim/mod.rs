@@ -17,6 +17,8 @@
 //! | `SWARM_TEST_IGNORE=RULE,RULE` | all | runs on after a violation of these rules |
 //! | `SWARM_TEST_SCRIPT=FILE` | `services::tests::sim::script` | runs a file, and prints the trace |
 //!
+//! Run such a test with `make unit T=TEST`.
+//!
 //! A new event is a command in [`script`] and an entry in the table of [`random`]. A new invariant
 //! is a [`Rule`], and a check in the [`oracle`].
 

@@ -851,17 +851,23 @@ fn mistake_fails_a_script() {
     }
 }
 
-/// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
-#[test]
-fn golden_scripts() {
-    if let Some(path) = std::env::var_os("SWARM_TEST_SCRIPT") {
-        let mut runner = ScriptRunner::tolerant();
-        let verdict = runner.execute(&std::fs::read_to_string(path).expect("read the script"));
-        println!("{}", runner.trace());
-        return verdict.unwrap();
+mod integration {
+    use super::*;
+
+    /// Runs every file in `scripts`. Set `UPDATE_GOLDENFILES=1` to regenerate the expected output.
+    #[test]
+    #[ignore = "heavy: make test-integration"]
+    fn golden_scripts() {
+        if let Some(path) = std::env::var_os("SWARM_TEST_SCRIPT") {
+            let mut runner = ScriptRunner::tolerant();
+            let verdict = runner.execute(&std::fs::read_to_string(path).expect("read the script"));
+            println!("{}", runner.trace());
+            return verdict.unwrap();
+        }
+        crate::testutil::golden::for_each_script("src/services/tests/sim/scripts", |path| {
+            let mut runner = ScriptRunner::new();
+            goldenscript::run(&mut runner, path)
+                .map_err(|error| format!("\n{}{error}", runner.trace()))
+        });
     }
-    crate::testutil::golden::for_each_script("src/services/tests/sim/scripts", |path| {
-        let mut runner = ScriptRunner::new();
-        goldenscript::run(&mut runner, path).map_err(|error| format!("\n{}{error}", runner.trace()))
-    });
 }

@@ -3,7 +3,7 @@
 //! order, so these tests assert that too.
 
 use super::*;
-use crate::testutil::scale::scaled;
+use crate::testutil::scale::{is_quick, scaled};
 use crate::testutil::syncs::assert_syncs;
 
 /// The endings of the paths of the raft log, the watermark and RocksDB's WAL.
@@ -25,41 +25,6 @@ fn newest_wal(path: &Path) -> (PathBuf, u64) {
     let bytes = fs::metadata(&newest).unwrap().len();
     let name = newest.strip_prefix(path).unwrap().to_owned();
     (name, bytes)
-}
-
-/// A truncated entry is dropped as torn, unless the watermark file has recorded it as durable. In
-/// that case startup fails and names its index.
-#[test]
-fn truncated_tail_is_dropped_or_reported() {
-    let temp = TempDir::new().unwrap();
-    let mut stores = create_member(temp.path(), 9);
-    stores.log.update_watermark().unwrap();
-    append(&mut stores, 10);
-    let location = scan::locate(stores.log.dir(), 10).unwrap();
-    let name = location.file.strip_prefix(temp.path()).unwrap();
-    for watermark_covers_entry in [false, true] {
-        if watermark_covers_entry {
-            stores.log.update_watermark().unwrap();
-        }
-        let content = fs::read(&location.file).unwrap();
-        let end = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
-        for cut in 1..=64 {
-            let copy = TempDir::new().unwrap();
-            copy_dir(temp.path(), copy.path());
-            set_len(&copy.path().join(name), end - cut);
-            match (open(copy.path(), &options()), watermark_covers_entry) {
-                (Ok(stores), false) => check_log(&stores, 9),
-                (Err(error), true) => {
-                    let text = error.to_string();
-                    assert!(text.contains("10") && text.contains("raft"), "{text}");
-                }
-                (Ok(_), true) => {
-                    panic!("truncated by {cut} bytes, but the loss of entry 10 went undetected")
-                }
-                (Err(error), false) => panic!("truncated by {cut} bytes: {error}"),
-            }
-        }
-    }
 }
 
 #[test]
@@ -192,6 +157,43 @@ mod counted {
 
         // The rounds must have included a torn entry, and a database that was behind the log.
         assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
+    }
+
+    /// A truncated entry is dropped as torn, unless the watermark file has recorded it as durable. In
+    /// that case startup fails and names its index.
+    #[test]
+    fn truncated_tail_is_dropped_or_reported() {
+        let temp = TempDir::new().unwrap();
+        let mut stores = create_member(temp.path(), 9);
+        stores.log.update_watermark().unwrap();
+        append(&mut stores, 10);
+        let location = scan::locate(stores.log.dir(), 10).unwrap();
+        let name = location.file.strip_prefix(temp.path()).unwrap();
+        let step = if is_quick() { 7 } else { 1 };
+
+        for watermark_covers_entry in [false, true] {
+            if watermark_covers_entry {
+                stores.log.update_watermark().unwrap();
+            }
+            let content = fs::read(&location.file).unwrap();
+            let end = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
+            for cut in (1..=64).step_by(step) {
+                let copy = TempDir::new().unwrap();
+                copy_dir(temp.path(), copy.path());
+                set_len(&copy.path().join(name), end - cut);
+                match (open(copy.path(), &options()), watermark_covers_entry) {
+                    (Ok(stores), false) => check_log(&stores, 9),
+                    (Err(error), true) => {
+                        let text = error.to_string();
+                        assert!(text.contains("10") && text.contains("raft"), "{text}");
+                    }
+                    (Ok(_), true) => {
+                        panic!("truncated by {cut} bytes, but the loss of entry 10 went undetected")
+                    }
+                    (Err(error), false) => panic!("truncated by {cut} bytes: {error}"),
+                }
+            }
+        }
     }
 }
 
