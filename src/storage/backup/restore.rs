@@ -71,10 +71,8 @@ fn fill(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Staging, BackupError> {
-    require_free(
-        staging.path(),
-        backup.header.bytes.saturating_add(OVERHEAD_BYTES),
-    )?;
+    let bytes = backup.manifest.needed_bytes();
+    require_free(staging.path(), bytes.saturating_add(OVERHEAD_BYTES))?;
     copy_files(backup, staging.path(), observe)?;
 
     let dir = StateDir::open(staging.path())?;
@@ -94,9 +92,10 @@ pub(crate) fn unseal(
     observe: Observer<'_>,
 ) -> Result<(), BackupError> {
     check_rocksdb_version(backup)?;
-    require_free(target, backup.header.bytes)?;
+    let bytes = backup.manifest.needed_bytes();
+    require_free(target, bytes)?;
 
-    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.manifest.needed_bytes());
+    let mut meter = ProgressMeter::new(observe, Step::Writing, bytes);
     for (number, entry) in backup.manifest.needed_files() {
         if entry.path.starts_with("raft/") {
             copy_file(backup, number, &target.join(&entry.path), &mut meter)?;

@@ -195,7 +195,8 @@ fn every_reader_refuses_a_damaged_key_or_a_newer_rocksdb() {
 fn backup_that_cannot_fit_is_not_copied() {
     let temp = tempfile::tempdir().unwrap();
     let mut backup = create(temp.path(), 1, ROWS, None);
-    backup.header.bytes = u64::MAX;
+    // The sizes of the files bound the copy, so they count, whatever total the header claims.
+    backup.manifest.files[0].bytes = u64::MAX;
     let observe = &mut ignore_progress();
 
     let restored = restore(&backup, &temp.path().join("state"), &ring(), observe);
