@@ -17,6 +17,7 @@ const RELEASE_0_4_0: Fixture = Fixture("release-0.4.0", 1_798_611_794);
 const RELEASE_0_5_0: Fixture = Fixture("release-0.5.0", 1_798_711_661);
 const RELEASE_0_6_0: Fixture = Fixture("release-0.6.0", 1_798_793_354);
 const RELEASE_0_7_0: Fixture = Fixture("release-0.7.0", 1_798_872_766);
+const RELEASE_0_8_0: Fixture = Fixture("release-0.8.0", 1_798_971_411);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -86,6 +87,7 @@ fn earlier_backups_verify_although_their_certificates_have_expired() {
         RELEASE_0_5_0,
         RELEASE_0_6_0,
         RELEASE_0_7_0,
+        RELEASE_0_8_0,
     ] {
         let node = unpack(fixture, &[]);
         node.set_clock(THIRTY_YEARS_SECS);
@@ -359,4 +361,30 @@ fn diverged_manager_of_0_7_0_keeps_its_mark() {
     let report = output_text(&output);
     assert_contains(&report, "differs from the other managers' data");
     assert_eq!(output.status.code(), Some(2), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn state_directory_of_0_8_0_starts() {
+    let mut node = unpack(RELEASE_0_8_0, &[]);
+    assert_contains(&offline(&node, "verify state --index"), "no corruption");
+
+    node.start_and_wait_ready();
+
+    assert_contains(&node.ctl(&["service", "ls"]), "nginx:1.27");
+    assert_contains(&node.ctl(&["config", "ls"]), "unflushed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn backups_of_0_8_0_are_restored() {
+    let mut node = unpack(RELEASE_0_8_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+    node.start_and_wait_ready();
+
+    assert_contains(&node.ctl(&["service", "ls"]), "nginx:1.27");
+    assert_contains(&node.ctl(&["secret", "ls"]), "password");
 }
