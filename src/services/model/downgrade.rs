@@ -3,7 +3,6 @@
 //!
 //! That version opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
-//! It also cannot fill in a variable that has `trim`.
 //!
 //! This module also has the obstacles that keep a still older manager, or a Docker Engine, from
 //! joining.
@@ -72,8 +71,7 @@ pub(crate) fn variable_obstacles(view: &ReadTx, syntax: Syntax) -> Result<Vec<St
 
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let mut found = variable_obstacles(view, Syntax::Trim)?;
-
+    let mut found = Vec::new();
     for service in view.find::<Service>(By::All)? {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);

@@ -340,11 +340,6 @@ mod slow {
             assert_ne!(leader_of(&nodes), 2);
         }
         wait_findings(&nodes[0], EXIT_CRITICAL, &["state_diverged"]);
-        wait_for("check-downgrade names the mark", TIMEOUT, || {
-            let output = nodes[0].ctl_output(&["cluster", "check-downgrade"]);
-            let is_named = String::from_utf8_lossy(&output.stdout).contains("marked as diverged");
-            is_named.then_some(()).ok_or(format!("{output:?}"))
-        });
         let preview = nodes[2].ctl(&["cluster", "recover", "--dry-run"]);
         assert_contains(&preview, "Warning: this manager's data differed");
 

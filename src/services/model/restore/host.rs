@@ -13,12 +13,9 @@ use std::sync::Arc;
 
 use crate::api::admin::{ReplacedKeys, RestoredNode};
 use crate::api::naming::node_display_name;
-use crate::api::time;
 use crate::api::types::Node;
 use crate::identity::enroll::token::same_digest;
 use crate::identity::pki::cert::{Certificate, sha256};
-use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
-use crate::services::model::cluster::default_cluster;
 use crate::services::model::engine_key::{self, fingerprint, issued_certificate};
 use crate::storage::{Query, Source, StoreError, Tx};
 
@@ -38,18 +35,13 @@ pub(crate) fn is_replaceable(source: &impl Source, node_id: &str) -> Result<bool
 /// `token`. A second call withdraws the token of the first.
 pub(crate) fn replace(tx: &mut Tx, engine: &Node, token: &str) -> Result<(), StoreError> {
     let mut keys = tx.record_or_default::<ReplacedKeys>(&engine.id)?;
-    let mut lifetime_secs = DEFAULT_NODE_LIFETIME.as_secs() as i64;
     if let Some(certificate) = issued_certificate(engine) {
-        lifetime_secs = certificate.not_after.saturating_sub(certificate.not_before);
         keys.fingerprints.insert(0, fingerprint(&certificate));
         keys.fingerprints.dedup();
         keys.fingerprints.truncate(FINGERPRINTS_MAX);
     }
     // The old host may have renewed its certificate at any time since the backup.
     keys.before_unix_seconds = engine_key::next_not_before();
-    // Only `check-downgrade` of version 0.6 reads the expiry and the root, after a downgrade.
-    keys.expires_unix_seconds = time::now().seconds.saturating_add(lifetime_secs);
-    keys.root_hash = root_hash(&*tx)?;
     keys.node_id = engine.id.clone();
     keys.token_sha256 = sha256(token.as_bytes()).to_vec();
     tx.put_record(&keys, &engine.id)?;
@@ -86,11 +78,6 @@ fn await_new_engine(tx: &mut Tx, engine: &Node) -> Result<(), StoreError> {
             ..RestoredNode::default()
         };
     })
-}
-
-fn root_hash(source: &impl Source) -> Result<String, StoreError> {
-    let cluster = default_cluster(source)?.unwrap_or_default();
-    Ok(cluster.root_ca().ca_cert_hash.clone())
 }
 
 impl ReplacedKeys {

@@ -108,18 +108,7 @@ impl Restore for ControlService {
                 services_with_lookups: lookup_users.into_iter().collect(),
             })
         });
-        let mut response = response.await?;
-
-        // The mark is not in the store, because each member keeps its own.
-        let members = self.members.members().unwrap_or_default();
-        for member in members.iter().filter(|member| member.diverged) {
-            response.get_mut().obstacles.push(format!(
-                "the manager at {} is marked as diverged, and could lead again with its wrong \
-                 data; have it rejoin, as `swarmctl doctor` describes",
-                member.addr
-            ));
-        }
-        Ok(response)
+        Ok(response.await?)
     }
 }
 

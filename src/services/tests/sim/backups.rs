@@ -31,7 +31,8 @@ use crate::api::admin::{
 use crate::api::time;
 use crate::api::types::ServiceSpec;
 use crate::cli::restore::describe;
-use crate::services::model::downgrade::restore_obstacles;
+use crate::services::model::downgrade::{restore_obstacles, variable_obstacles};
+use crate::services::model::variables::Syntax;
 use crate::services::monitor::diagnose_store;
 
 /// The files that outlive the managers.
@@ -164,7 +165,12 @@ async fn run_verb(sim: &mut Simulation, verb: &str) -> ScriptResult<String> {
                 .remove_placeholders(request(RemovePlaceholdersRequest {}))
                 .await?;
         }
-        "check-join" => return Ok(sim.managers.store.view(restore_obstacles)?.join("\n")),
+        "check-join" => {
+            let store = &sim.managers.store;
+            let mut obstacles = store.view(restore_obstacles)?;
+            obstacles.extend(store.view(|view| variable_obstacles(view, Syntax::Trim))?);
+            return Ok(obstacles.join("\n"));
+        }
         "check-downgrade" => {
             let response = control
                 .check_downgrade(request(CheckDowngradeRequest {}))

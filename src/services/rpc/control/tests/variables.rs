@@ -9,6 +9,7 @@ use crate::api::warnings;
 use crate::raft::transport::admission;
 use crate::services::model::downgrade;
 use crate::services::model::variables;
+use crate::services::model::variables::Syntax;
 
 const PASSWORD: &str = r#"PASSWORD={{secret "db"}}"#;
 const TRIMMED: &str = r#"PASSWORD={{secret "db" | trim}}"#;
@@ -420,7 +421,10 @@ async fn trim_and_managers_of_version_0_6_exclude_each_other() {
         let status = status_text(&Control::update_service(&env.control, request).await);
         assert!(status.contains(expected), "{status}");
 
-        let obstacles = env.store.view(downgrade::obstacles).unwrap();
+        let obstacles = env
+            .store
+            .view(|view| downgrade::variable_obstacles(view, Syntax::Trim))
+            .unwrap();
         assert_eq!(obstacles.len(), obstacle_count, "{obstacles:?}");
         assert_eq!(
             admission::Nodes::obstacle(&env.control, 5).as_ref(),
