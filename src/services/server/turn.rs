@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 /// Each processor admits this many clients per [`ADMISSION_PERIOD`], or 125 a second. Their
-/// handshakes take about a tenth of its time, which leaves enough to serve them.
+/// handshakes take about a quarter of its time, which leaves enough to serve them.
 const ADMISSIONS_PER_PROCESSOR: usize = 16;
 const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
 /// Clients per processor that are admitted at once after a quiet time. Their handshakes are over
