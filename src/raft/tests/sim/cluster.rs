@@ -1512,6 +1512,28 @@ impl Cluster {
         members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).has_quorum()
     }
 
+    /// Returns whether `host` is in a state that `docs/design/raft.md` lists as a limit. Its leader
+    /// has not learned that the removal of a voter is committed. It therefore needs a voter that
+    /// stores nothing, and stays in office because the others seem too few to replace it.
+    fn leader_has_missed_removal(&self, host: usize) -> bool {
+        let Some(handle) = self.handle(host) else {
+            return false;
+        };
+        let leader = handle.status().leader.and_then(|id| self.route(host, id));
+        let Some(leader) = leader.and_then(|leader| self.handle(leader)) else {
+            return false;
+        };
+
+        let current = handle.configuration();
+        let outdated = leader.configuration();
+        let stores_nothing = |raft_id| {
+            self.route(host, raft_id)
+                .map(|peer| &self.hosts[peer])
+                .is_some_and(|peer| peer.is_lagging || peer.loses_large_messages)
+        };
+        outdated.voters().any(|id| !current.is_voter(id)) && current.voters().any(stores_nothing)
+    }
+
     /// Ends random message loss and disk faults, but not partitions, outages, lag or the loss of
     /// large messages. Checks that each healthy and connected majority then commits a write, on a
     /// leader that has all acknowledged writes of its epoch.
@@ -1555,6 +1577,9 @@ impl Cluster {
                 .find(|host| !live_epochs.contains(&self.epoch(*host)) && self.has_majority(*host))
             {
                 None => return Ok(()),
+                Some(host) if self.step >= deadline && self.leader_has_missed_removal(host) => {
+                    return Ok(());
+                }
                 Some(host) if self.step >= deadline => {
                     return Err(Violation::NoProgress(name(host)));
                 }
