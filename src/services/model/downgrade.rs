@@ -103,20 +103,50 @@ fn new_labels(subject: &str, annotations: &Annotations) -> impl Iterator<Item = 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::Tx;
+    use crate::storage::testutil::TestStore;
 
-    #[test]
-    fn only_a_label_that_the_previous_release_lacks_is_named() {
+    #[tokio::test]
+    async fn only_labels_that_the_previous_version_lacks_are_obstacles() {
         let names = ["swarmmanager.pull-first", "swarmmanager.future", "team"];
         let annotations = Annotations {
+            name: "db".into(),
             labels: names.map(|name| (name.to_owned(), String::new())).into(),
             ..Annotations::default()
         };
-        assert_eq!(
-            Vec::from_iter(new_labels("service db", &annotations)),
-            [
-                "the label swarmmanager.future of service db would have no effect, and \
-                 could make updates fail; remove it, also from any stack file"
-            ]
-        );
+
+        let store = TestStore::new();
+        let stored = store.update(|tx: &mut Tx| -> Result<(), StoreError> {
+            let mut service = Service {
+                id: "s1".into(),
+                ..Service::default()
+            };
+            service.spec.get_or_insert_default().annotations = Some(annotations.clone());
+            tx.create(service)?;
+
+            let mut node = Node {
+                id: "n1".into(),
+                ..Node::default()
+            };
+            node.spec.get_or_insert_default().annotations = Some(annotations.clone());
+            tx.create(node)?;
+
+            let mut cluster = Cluster {
+                id: "c1".into(),
+                ..Cluster::default()
+            };
+            cluster.spec.get_or_insert_default().annotations = Some(annotations.clone());
+            tx.create(cluster)?;
+            Ok(())
+        });
+        stored.await.unwrap();
+
+        let expected = ["service db", "node db", "the cluster"].map(|subject| {
+            format!(
+                "the label swarmmanager.future of {subject} would have no effect, and could make \
+                 updates fail; remove it, also from any stack file"
+            )
+        });
+        assert_eq!(store.view(obstacles).unwrap(), expected);
     }
 }

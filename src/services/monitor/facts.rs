@@ -139,8 +139,8 @@ impl Facts {
     }
 
     /// Returns whether the state of the member `raft_id` differs from a majority's. The member's
-    /// own mark outlasts the leader that ran the check. The leader's report also covers the members
-    /// that are not marked: those of version 0.6, and those with a read error.
+    /// own mark outlasts the leader that ran the check. The leader's report also covers a member
+    /// that is not marked, because it had a read error or could not store the mark.
     pub(crate) fn is_diverged(&self, raft_id: u64) -> bool {
         let is_marked = self
             .managers()

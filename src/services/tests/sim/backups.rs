@@ -11,7 +11,7 @@
 //! | `backup report` | prints the phase, the differences and doctor's findings about them |
 //! | `backup redeploy` | deploys the specs that the lost cluster had |
 //! | `backup resume`, `remove-placeholders`, `check-downgrade` | as in `swarmctl cluster` |
-//! | `backup check-join` | prints why a Docker Engine cannot become a manager yet |
+//! | `backup check-join` | prints what would keep out a manager that lacks restores, and one that lacks `trim` |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
