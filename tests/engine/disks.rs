@@ -117,3 +117,36 @@ fn empty_state_directory_is_named_before_any_other_remedy() {
     let info = server.sh("docker swarm leave --force; docker info 2>&1");
     assert!(!info.contains(&warning), "{info}");
 }
+
+#[test]
+fn manager_that_lost_its_state_joins_the_others_again() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let [first, second, mut third] = [(); 3].map(|()| Machine::start(&lan, Setup::Pair));
+    first.sh("docker swarm init");
+    second.join(&first, "manager");
+    third.join(&first, "manager");
+    first.wait_contains("swarmctl cluster status", "3 of 3 reachable");
+    let id = third.sh("docker info -f {{.Swarm.NodeID}}");
+
+    // A backup is the remedy only if no other manager is left.
+    third.swarmd().kill();
+    third.sh("rm -r $STATE");
+    pair::spawn(third.swarmd());
+    assert_contains(
+        &third.sh("docker info 2>&1"),
+        "If other managers still run, join them again with `docker swarm join`, and then demote",
+    );
+
+    // The lost manager still counts after the join, until doctor's remedy has run.
+    third.join(&first, "manager");
+    let demote = "swarmctl node demote host3-swarmd";
+    first.wait_contains("swarmctl cluster status", "3 of 4 reachable");
+    first.wait_contains(DOCTOR, demote);
+    first.sh(demote);
+
+    first.wait_contains("swarmctl cluster status", "3 of 3 reachable");
+    assert_eq!(third.sh("docker info -f {{.Swarm.NodeID}}"), id);
+}

@@ -93,29 +93,29 @@ impl DataRoot {
     /// once had a state. `node_id` is the ID that the Engine reports.
     ///
     /// The mount comes first, because a backup is older than the state on a disk that is merely
-    /// not mounted.
+    /// not mounted. A host that joins again is a new member, and the lost one counts towards the
+    /// quorum until it is demoted.
     pub(crate) async fn explain_missing_state(
         &self,
         state_dir: &Path,
         node_id: &str,
     ) -> Option<String> {
-        let last_resort = match self.find_backup().await {
+        let restore = match self.find_backup().await {
             Some(backup) => format!(
-                "Docker's swarm directory holds a backup, {}; to restore it, run `swarmctl cluster \
-                 recover`",
+                "run `swarmctl cluster recover`: Docker's swarm directory holds a backup, {}",
                 backup.display()
             ),
-            None if self.has_mark(node_id).await.ok()? => String::from(
-                "join the cluster again with `docker swarm join` or, if no manager is left, \
-                 restore a backup with `swarm-db restore`",
-            ),
+            None if self.has_mark(node_id).await.ok()? => {
+                String::from("restore a backup with `swarm-db restore`")
+            }
             None => return None,
         };
 
         Some(format!(
             "swarmd has no state in {}, but Docker's directory belongs to a cluster. If that state \
-             is on a disk that is not mounted, mount it and restart swarmd. If it is lost, \
-             {last_resort}",
+             is on a disk that is not mounted, mount it and restart swarmd. If it is lost and no \
+             other manager is left, {restore}. If other managers still run, join them again with \
+             `docker swarm join`, and then demote the lost manager, which `swarmctl doctor` names",
             state_dir.display()
         ))
     }

@@ -58,7 +58,8 @@ impl Archive {
                 bail!(
                     "cannot restore {}: the manager at {addr} still has the cluster's state; join \
                      it with `docker swarm join` or, if it has no quorum, first run `swarmctl \
-                     cluster recover` there",
+                     cluster recover` there. Then demote any lost manager that `swarmctl doctor` \
+                     names",
                     backup.path.display()
                 );
             }
