@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use const_oid::ObjectIdentifier;
 use const_oid::db::rfc5912;
-use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, TrustAnchor, UnixTime};
 use webpki::EndEntityCert;
 use x509_parser::prelude::{
     AttributeTypeAndValue, FromDer, GeneralName, ParsedExtension, X509Certificate,
@@ -27,6 +27,26 @@ const BUNDLE_MAX: usize = 64;
 const CA_DEPTH_MAX: usize = 8;
 /// Minimum RSA key size of a CA.
 const RSA_BITS_MIN: usize = 2048;
+/// The signatures that a chain may have, which are those that a TLS handshake accepts.
+///
+/// webpki's own list also has the algorithms of aws-lc-rs, such as ECDSA with P-521. A node would
+/// install such a certificate, and then fail every handshake with it.
+const SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
+    webpki::ring::ECDSA_P256_SHA256,
+    webpki::ring::ECDSA_P256_SHA384,
+    webpki::ring::ECDSA_P384_SHA256,
+    webpki::ring::ECDSA_P384_SHA384,
+    webpki::ring::ED25519,
+    webpki::ring::RSA_PKCS1_2048_8192_SHA256,
+    webpki::ring::RSA_PKCS1_2048_8192_SHA384,
+    webpki::ring::RSA_PKCS1_2048_8192_SHA512,
+    webpki::ring::RSA_PKCS1_2048_8192_SHA256_ABSENT_PARAMS,
+    webpki::ring::RSA_PKCS1_2048_8192_SHA384_ABSENT_PARAMS,
+    webpki::ring::RSA_PKCS1_2048_8192_SHA512_ABSENT_PARAMS,
+    webpki::ring::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
+    webpki::ring::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
+    webpki::ring::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
+];
 
 /// A SHA-256 digest.
 pub type Digest = [u8; 32];
@@ -478,7 +498,7 @@ impl Roots {
 
         let path = end_entity
             .verify_for_usage(
-                webpki::ALL_VERIFICATION_ALGS,
+                SIGNATURE_ALGORITHMS,
                 &self.anchors,
                 intermediates,
                 UnixTime::since_unix_epoch(at),

@@ -61,13 +61,21 @@ fn config_error(error: impl std::fmt::Display) -> TlsError {
     TlsError(error.to_string())
 }
 
-/// Returns the algorithms of every TLS connection, which ring implements.
+/// Returns the algorithms of every TLS connection.
+///
+/// The key exchanges are rustls's defaults, from aws-lc-rs. The first is the post-quantum hybrid
+/// X25519MLKEM768 (draft-ietf-tls-ecdhe-mlkem), so that traffic which is recorded today cannot be
+/// opened by a quantum computer later. A peer that lacks the hybrid gets a classical exchange.
+/// Signatures and ciphers are ring's.
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange, but is our one library for cryptography"
+    reason = "ring's provider is deprecated for its key exchanges, which are replaced here"
 )]
 pub fn crypto_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    CryptoProvider {
+        kx_groups: rustls::crypto::aws_lc_rs::DEFAULT_KX_GROUPS.to_vec(),
+        ..rustls::crypto::ring::default_provider()
+    }
 }
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(crypto_provider()));

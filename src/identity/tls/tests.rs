@@ -2,8 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use rustls::crypto::SupportedKxGroup;
+use rustls::crypto::aws_lc_rs::kx_group;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConnection, Connection, ServerConnection};
+use rustls::{ClientConnection, Connection, HandshakeKind, NamedGroup, ServerConnection};
 
 use super::*;
 use crate::identity::pki::cross_sign::cross_signed;
@@ -180,8 +182,12 @@ fn own_bundle_lends_no_trust_to_a_foreign_ca_or_a_node() {
     }
 }
 
-/// Connects to a server that must be a manager, in memory.
-fn handshake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Result<(), rustls::Error> {
+/// Connects to a server that must be a manager, in memory. Returns the negotiated key exchange, and
+/// whether the client had to send a second hello.
+fn handshake(
+    client: &Arc<ClientConfig>,
+    server: &Arc<ServerConfig>,
+) -> Result<(NamedGroup, HandshakeKind), rustls::Error> {
     let name = ServerName::try_from("swarm-manager").unwrap();
     let mut sender = Connection::from(ClientConnection::new(client.clone(), name)?);
     let mut receiver = Connection::from(ServerConnection::new(server.clone())?);
@@ -199,7 +205,9 @@ fn handshake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Result<(
         }
     }
     assert!(!sender.is_handshaking() && !receiver.is_handshaking());
-    Ok(())
+
+    let group = sender.negotiated_key_exchange_group().unwrap();
+    Ok((group.name(), sender.handshake_kind().unwrap()))
 }
 
 /// Returns the configurations of a peer that accepts every certificate, and presents the one of
@@ -209,6 +217,20 @@ fn peer(
     pair: &CertAndKey,
     version: &'static rustls::SupportedProtocolVersion,
 ) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
+    peer_with_groups(cluster, pair, version, &PROVIDER.kx_groups)
+}
+
+/// Like [`peer`], for a peer that has only the key exchanges `groups`.
+fn peer_with_groups(
+    cluster: &TestCluster,
+    pair: &CertAndKey,
+    version: &'static rustls::SupportedProtocolVersion,
+    groups: &[&'static dyn SupportedKxGroup],
+) -> (Arc<ClientConfig>, Arc<ServerConfig>) {
+    let provider = Arc::new(CryptoProvider {
+        kx_groups: groups.to_vec(),
+        ..crypto_provider()
+    });
     let mut credentials = credentials(cluster, &cluster.cert_and_key("peer", Role::Manager));
     let key = PROVIDER
         .key_provider
@@ -217,18 +239,70 @@ fn peer(
     credentials.key = Arc::new(CertifiedKey::new(vec![leaf(pair).der.into()], key));
     let resolver = Arc::new(CurrentCredentials(ArcSwap::from_pointee(credentials)));
 
-    let client = ClientConfig::builder_with_provider(PROVIDER.clone())
+    let client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[version])
         .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
         .with_client_cert_resolver(resolver.clone());
-    let server = ServerConfig::builder_with_provider(PROVIDER.clone())
+    let server = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(resolver);
     (Arc::new(client), Arc::new(server))
+}
+
+#[test]
+fn managers_agree_on_the_post_quantum_hybrid_in_one_round_trip() {
+    let cluster = TestCluster::new();
+    let [client, server] = ["one", "two"].map(|id| cluster.node(id, Role::Manager));
+
+    let negotiated = handshake(
+        &client.security.client_config(),
+        &server.security.server_config(),
+    );
+    assert_eq!(
+        negotiated,
+        Ok((NamedGroup::X25519MLKEM768, HandshakeKind::Full))
+    );
+}
+
+#[test]
+fn peer_without_the_hybrid_gets_a_classical_key_exchange() {
+    use kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
+
+    let cluster = TestCluster::new();
+    let node = cluster.node("node", Role::Manager);
+    let pair = cluster.cert_and_key("peer", Role::Manager);
+
+    // Go offers its groups in this order, and swarmd 0.8 has ring's.
+    let with_hybrid = [X25519MLKEM768, X25519, SECP256R1, SECP384R1];
+    let engine = [X25519, SECP256R1, SECP384R1];
+    let ring = rustls::crypto::ring::DEFAULT_KX_GROUPS;
+    for (row, version, groups, expected) in [
+        (
+            "Engine 29",
+            &TLS13,
+            &with_hybrid[..],
+            NamedGroup::X25519MLKEM768,
+        ),
+        ("older Engine", &TLS13, &engine[..], NamedGroup::secp384r1),
+        ("swarmd 0.8", &TLS13, ring, NamedGroup::secp384r1),
+        ("TLS 1.2", &TLS12, &with_hybrid[..], NamedGroup::secp384r1),
+        ("only X25519", &TLS13, &[X25519][..], NamedGroup::X25519),
+        (
+            "only P-256",
+            &TLS13,
+            &[SECP256R1][..],
+            NamedGroup::secp256r1,
+        ),
+    ] {
+        let (client, server) = peer_with_groups(&cluster, &pair, version, groups);
+        let (called, _) = handshake(&client, &node.security.server_config()).expect(row);
+        let (served, _) = handshake(&node.security.client_config(), &server).expect(row);
+        assert_eq!([called, served], [expected; 2], "{row}");
+    }
 }
 
 #[test]
