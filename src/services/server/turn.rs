@@ -17,9 +17,9 @@ use hyper::rt::Executor;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-/// Each processor admits this many clients per [`ADMISSION_PERIOD`], or 125 a second. Their
-/// handshakes take about a quarter of its time, which leaves enough to serve them.
-const ADMISSIONS_PER_PROCESSOR: usize = 16;
+/// Each processor admits this many clients per [`ADMISSION_PERIOD`], or 250 a second. Their
+/// handshakes take at most about a quarter of its time, which leaves enough to serve them.
+const ADMISSIONS_PER_PROCESSOR: usize = 32;
 const ADMISSION_PERIOD: Duration = Duration::from_millis(128);
 /// Clients per processor that are admitted at once after a quiet time. Their handshakes are over
 /// before an election timeout, so a cluster of this size reconnects without waiting.
@@ -187,11 +187,11 @@ mod tests {
             let results = join_all(crowd).await;
             results.into_iter().filter(|admitted| *admitted).count()
         };
-        // A crowd waits for one second, which has seven or eight refills of 32.
-        assert_eq!(admit_crowd().await, 1024 + 7 * 32);
-        assert_eq!(admit_crowd().await, 8 * 32);
+        // A crowd waits for one second, which has seven or eight refills of 64.
+        assert_eq!(admit_crowd().await, 1024 + 7 * 64);
+        assert_eq!(admit_crowd().await, 8 * 64);
         sleep(Duration::from_secs(60)).await;
-        assert_eq!(admit_crowd().await, 1024 + 7 * 32);
+        assert_eq!(admit_crowd().await, 1024 + 7 * 64);
     }
 
     /// Returns how many of 3,000 nodes get a session within a minute, from a leader that registers
@@ -245,7 +245,7 @@ mod tests {
         let backlog = Backlog::default();
         let _entries: Vec<_> = (0..BACKLOG_MAX).map(|_| backlog.enter()).collect();
         let admission = Admission::with_backlog(2, backlog);
-        for expected in [1024, 32, 32] {
+        for expected in [1024, 64, 64] {
             let crowd = (0..2_000).map(async |_| admission.admit(&Turns::default()).await);
             let results = join_all(crowd).await;
             let admitted = results.into_iter().filter(|admitted| *admitted);
