@@ -1,4 +1,4 @@
-//! The swarm part of the Docker Engine API, versions 1.24 to 1.55.
+//! The swarm part of the Docker Engine API, versions 1.24 to 1.57.
 //!
 //! This module is a client of the manager's gRPC services. It translates JSON to protobuf messages
 //! and leaves their validation to the manager. Its only state is a buffer of recent events.

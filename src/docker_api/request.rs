@@ -26,7 +26,7 @@ impl ApiVersion {
     /// The oldest supported version.
     pub(crate) const MIN: ApiVersion = ApiVersion(1, 24);
     /// The newest known version. Paths without a version, or with a newer one, are served as this.
-    pub const MAX: ApiVersion = ApiVersion(1, 55);
+    pub const MAX: ApiVersion = ApiVersion(1, 57);
 
     /// Parses a version such as `1.41`.
     pub fn parse(text: &str) -> Option<ApiVersion> {

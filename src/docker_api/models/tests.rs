@@ -11,7 +11,7 @@ use super::*;
 use crate::api::types::*;
 use crate::docker_api::ApiVersion;
 
-/// Every request field of API 1.55, listed independently of the models.
+/// Every request field of API 1.57, listed independently of the models.
 static SCHEMAS: LazyLock<Value> = LazyLock::new(|| {
     serde_json::from_str(include_str!("../../../tests/data/docker-api/schemas.json")).unwrap()
 });
