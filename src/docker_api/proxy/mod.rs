@@ -26,7 +26,7 @@ use http::HeaderValue;
 
 pub(crate) use events::lines as event_lines;
 pub use upstream::Upstream;
-pub(super) use upstream::decode;
+pub(super) use upstream::{decode, relay};
 
 use super::{Api, Result};
 use backends::Backends;

@@ -13,7 +13,7 @@ use http::{HeaderValue, Method, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio_util::task::TaskTracker;
 
@@ -133,14 +133,9 @@ impl Upstream {
         {
             return Err(Error::forbidden(refusal.clone()));
         }
-        if let Some(unit) = &self.unit {
-            self.check_started(unit).await?;
-        }
 
         // Each request gets its own connection, since it may turn into a tunnel.
-        let stream = UnixStream::connect(&self.socket)
-            .await
-            .map_err(|e| self.unreachable(e))?;
+        let stream = self.connect().await?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(|e| self.unreachable(e))?;
         tokio::spawn(connection.with_upgrades());
@@ -162,6 +157,15 @@ impl Upstream {
         Ok(response.map(Body::new))
     }
 
+    /// Opens a connection. Its user must itself respect [`Upstream::read_only`].
+    pub(crate) async fn connect(&self) -> Result<UnixStream> {
+        if let Some(unit) = &self.unit {
+            self.check_started(unit).await?;
+        }
+        let stream = UnixStream::connect(&self.socket).await;
+        stream.map_err(|error| self.unreachable(error))
+    }
+
     async fn call(&self, request: Request) -> Result<Value> {
         let call = async { decode(self.forward(request).await?).await };
         tokio::time::timeout(CALL_TIMEOUT, call)
@@ -176,11 +180,19 @@ impl Upstream {
     }
 }
 
-/// Copies bytes in both directions, propagating half-close.
+/// Connects a client to the Engine once both connections have been upgraded.
 async fn tunnel(client: OnUpgrade, engine: OnUpgrade) -> io::Result<()> {
     let (client, engine) = tokio::try_join!(client, engine).map_err(io::Error::other)?;
-    let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
-    let (mut from_engine, mut to_engine) = tokio::io::split(TokioIo::new(engine));
+    relay(TokioIo::new(client), TokioIo::new(engine)).await
+}
+
+/// Copies bytes in both directions, propagating half-close.
+pub(crate) async fn relay(
+    client: impl AsyncRead + AsyncWrite,
+    engine: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_engine, mut to_engine) = tokio::io::split(engine);
     let input = async {
         // A process may exit without reading all of its input; its output must still arrive.
         let _ = tokio::io::copy(&mut from_client, &mut to_engine).await;
