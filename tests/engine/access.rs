@@ -114,6 +114,38 @@ fn pipeline_deploys_by_socket_and_by_tls() {
 }
 
 #[test]
+fn http2_reaches_the_engine_only_through_a_socket_with_the_role_admin() {
+    const REFUSAL: &str = "HTTP/1.1 505";
+
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut machine = start(&lan);
+
+    // The Docker socket is the proxy's. The manager's own socket is behind it.
+    let engines_answer = pair::answer_to_http2(&machine.engine.socket());
+    assert_ne!(engines_answer, REFUSAL);
+    for socket in [machine.socket(), pair::api_socket(machine.swarmd())] {
+        assert_eq!(pair::answer_to_http2(&socket), engines_answer, "{socket:?}");
+    }
+
+    for name in ["view.sock", "deploy.sock"] {
+        let socket = machine.swarmd().dir.path().join(name);
+        assert_eq!(pair::answer_to_http2(&socket), REFUSAL, "{name}");
+    }
+
+    // The first port has the role `deploy`, and the second `admin`.
+    for port in [2376, 2380] {
+        let client = format!(
+            r"printf 'PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n' |
+                openssl s_client -quiet -connect 127.0.0.1:{port} -cert cert.pem -key key.pem"
+        );
+        assert_contains(&machine.sh(&script(ADMIN, &client)), REFUSAL);
+    }
+}
+
+#[test]
 fn view_shows_no_marker_and_tls_needs_a_current_certificate() {
     if !engine_available() {
         return;

@@ -1,6 +1,7 @@
 //! The parts of a pair: a `swarmd` that serves the Docker API, and the proxy in front of it.
 //! `Machine` puts them on a host with an Engine.
 
+use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +13,20 @@ use super::{TIMEOUT, isolation, stdout, wait_for, which};
 /// Returns the Docker API socket of a node configured by [`configure_wait_for_init`].
 pub fn api_socket(node: &Swarmd) -> PathBuf {
     node.dir.path().join("docker.sock")
+}
+
+/// Opens HTTP/2 on a Unix socket, and returns the first twelve bytes of the answer. For an HTTP/1.1
+/// response, those are the version and the status code.
+pub fn answer_to_http2(socket: &Path) -> String {
+    let mut stream = UnixStream::connect(socket).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        .unwrap();
+
+    let mut answer = [0; 12];
+    stream.read_exact(&mut answer).unwrap();
+    answer.escape_ascii().to_string()
 }
 
 /// Configures a node to serve the Docker API and wait for `init` or `join`.

@@ -1,5 +1,6 @@
 //! The Unix sockets and TLS ports that serve the Docker API.
 
+mod http2;
 mod setting;
 mod tls;
 
@@ -30,6 +31,7 @@ use tokio_util::task::TaskTracker;
 pub use setting::{ListenAddress, ListenerSetting};
 pub use tls::TlsFiles;
 
+use super::proxy::Upstream;
 use super::routes::response::with_version_headers;
 use super::{escape, metrics};
 use crate::identity::auth::audit::warn_limited;
@@ -37,6 +39,7 @@ use crate::identity::files::{PUBLIC_DIR_MODE, ensure_dir};
 use crate::identity::origin::Origin;
 use crate::services::server::control_socket::{ControlSocket, ControlSocketError};
 use crate::storage::dir::files::parent_of;
+use http2::Protocol;
 
 /// Maximum open connections. Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 8192;
@@ -56,6 +59,8 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 struct Server {
     name: String,
     router: Router,
+    /// The Engine that gets the connections which begin with the HTTP/2 preface.
+    http2_engine: Option<Upstream>,
     /// Closes each connection after its current request. Handlers find it in the extensions of a
     /// request.
     draining: CancellationToken,
@@ -68,10 +73,16 @@ struct Server {
 }
 
 impl Server {
-    fn new(name: String, router: Router, capacity: &Capacity) -> Arc<Server> {
+    fn new(
+        name: String,
+        router: Router,
+        http2_engine: Option<Upstream>,
+        capacity: &Capacity,
+    ) -> Arc<Server> {
         Arc::new(Server {
             name,
             router,
+            http2_engine,
             draining: CancellationToken::new(),
             tunnels: TaskTracker::new(),
             connections: Semaphore::new(capacity.connections),
@@ -86,7 +97,11 @@ impl Server {
 
 /// A listening socket. Its file is never removed: if a container mounts the path while it is
 /// missing, the Engine creates a directory there.
-pub(crate) struct Listener(Socket);
+pub(crate) struct Listener {
+    socket: Socket,
+    /// See [`Listener::pass_http2_to`].
+    http2_engine: Option<Upstream>,
+}
 
 enum Socket {
     /// Never dropped, because dropping a `ControlSocket` removes its file.
@@ -97,11 +112,18 @@ enum Socket {
 
 impl From<ControlSocket> for Listener {
     fn from(socket: ControlSocket) -> Listener {
-        Listener(Socket::Bound(ManuallyDrop::new(socket)))
+        Listener::new(Socket::Bound(ManuallyDrop::new(socket)))
     }
 }
 
 impl Listener {
+    fn new(socket: Socket) -> Listener {
+        Listener {
+            socket,
+            http2_engine: None,
+        }
+    }
+
     /// Binds `path` with mode 0660 and holds it until exit. Fails if another process serves it.
     /// A missing directory is open to all, so that the group can reach the socket.
     pub(crate) fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
@@ -112,7 +134,9 @@ impl Listener {
     /// Adopts a socket passed by systemd (socket activation).
     pub(crate) fn inherit(socket: std::os::unix::net::UnixListener) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
-        Ok(Listener(Socket::Inherited(UnixListener::from_std(socket)?)))
+        Ok(Listener::new(Socket::Inherited(UnixListener::from_std(
+            socket,
+        )?)))
     }
 
     /// Binds `HOST:PORT` for clients with a certificate. Fails if one of the files is invalid.
@@ -120,10 +144,21 @@ impl Listener {
         let acceptor = Arc::new(tls::Acceptor::new(files)?);
         let socket = std::net::TcpListener::bind(address)?;
         socket.set_nonblocking(true)?;
-        Ok(Listener(Socket::Tls(
+        Ok(Listener::new(Socket::Tls(
             TcpListener::from_std(socket)?,
             acceptor,
         )))
+    }
+
+    /// Passes the connections that begin with the HTTP/2 preface to `engine`, instead of refusing
+    /// them. They bypass the router, so this is only for a listener with the role `admin`.
+    ///
+    /// A TLS port still refuses them, as an Engine's does unless HTTP/2 was agreed in the handshake.
+    pub(crate) fn pass_http2_to(&mut self, engine: Upstream) {
+        match self.socket {
+            Socket::Bound(_) | Socket::Inherited(_) => self.http2_engine = Some(engine),
+            Socket::Tls(..) => {}
+        }
     }
 
     /// Serves HTTP/1.1 until the future is dropped. `name` is the listener's name in the history.
@@ -133,21 +168,21 @@ impl Listener {
         router: Router,
         capacity: Capacity,
     ) -> Infallible {
-        let server = Server::new(name, router, &capacity);
+        let server = Server::new(name, router, self.http2_engine.clone(), &capacity);
         self.accept_all(&server, &mut JoinSet::new()).await
     }
 
     /// Like [`Listener::serve`], until `stop` completes. If systemd holds the socket, leaves new
     /// clients to the next process, and lets open requests and streams finish.
     pub(crate) async fn serve_until(self, name: String, router: Router, stop: impl Future) {
-        let server = Server::new(name, router, &Capacity::full());
+        let server = Server::new(name, router, self.http2_engine.clone(), &Capacity::full());
         let mut connections = JoinSet::new();
         tokio::select! {
             never = self.accept_all(&server, &mut connections) => match never {},
             _ = stop => {}
         }
 
-        let Socket::Inherited(socket) = self.0 else {
+        let Socket::Inherited(socket) = self.socket else {
             return;
         };
         drop(socket);
@@ -180,7 +215,7 @@ impl Listener {
     async fn accept(&self, server: &Arc<Server>) -> BoxFuture<'static, ()> {
         let unix = |stream| serve_peer(stream, server.clone()).boxed();
         loop {
-            let accepted = match &self.0 {
+            let accepted = match &self.socket {
                 Socket::Bound(socket) => socket.accept().await.map(unix),
                 Socket::Inherited(socket) => socket.accept().await.map(|(stream, _)| unix(stream)),
                 Socket::Tls(socket, acceptor) => socket
@@ -278,6 +313,29 @@ async fn serve_connection(
         return;
     };
 
+    // A client that has sent nothing is as idle as one between two requests.
+    let detected = tokio::select! {
+        biased;
+        detected = http2::detect(stream) => detected,
+        () = tokio::time::sleep(IDLE_TIMEOUT) => return,
+        () = server.draining.cancelled() => return,
+    };
+
+    let result = match detected {
+        Ok((Protocol::Http1, stream)) => serve_http1(stream, origin, &server).await,
+        Ok((Protocol::Http2, stream)) => http2::serve(stream, server.http2_engine.as_ref()).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "Docker API connection failed");
+    }
+}
+
+async fn serve_http1(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    origin: Origin,
+    server: &Server,
+) -> io::Result<()> {
     // Handlers find the caller and the server's shutdown state in each request's extensions.
     let router = server.router.clone();
     let tunnels = server.tunnels.clone();
@@ -305,9 +363,7 @@ async fn serve_connection(
             connection.await
         }
     };
-    if let Err(error) = result {
-        tracing::debug!(%error, "Docker API connection failed");
-    }
+    result.map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -336,6 +392,7 @@ mod tests {
                 Server::new(
                     String::new(),
                     Router::new().fallback(slow),
+                    None,
                     &Capacity::full(),
                 ),
             ));
@@ -346,5 +403,61 @@ mod tests {
             closed.await.expect(request).unwrap();
             assert_eq!(response.contains("late"), is_served, "{response}");
         }
+    }
+
+    /// Sends `request` in pieces of one byte, and returns all that the server answers.
+    async fn exchange(request: &[u8], http2_engine: Option<Upstream>) -> String {
+        let router = Router::new().fallback(|| async { "routed" });
+        let server = Server::new(String::new(), router, http2_engine, &Capacity::full());
+        let (client, stream) = tokio::io::duplex(1);
+        tokio::spawn(serve_connection(stream, Origin::default(), server));
+
+        let (mut reader, mut writer) = tokio::io::split(client);
+        let mut response = String::new();
+        let (_, read) = tokio::join!(
+            writer.write_all(request),
+            reader.read_to_string(&mut response)
+        );
+        read.unwrap();
+        response
+    }
+
+    #[tokio::test]
+    async fn only_http2_is_passed_to_the_engine_and_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("engine");
+        let socket = UnixListener::bind(&path).unwrap();
+        let engine = Some(Upstream::engine(path));
+
+        // The quotes and the hash sign would be escaped in a request line.
+        let frames = [&http2::PREFACE[..], b"\0\0\0\x04 \"#\"\n"].concat();
+        let echo = async {
+            let (mut stream, _) = socket.accept().await.unwrap();
+            let mut received = vec![0; frames.len()];
+            stream.read_exact(&mut received).await.unwrap();
+            stream.write_all(&received).await.unwrap();
+        };
+        let (response, ()) = tokio::join!(exchange(&frames, engine.clone()), echo);
+        assert_eq!(response.as_bytes(), frames);
+
+        // The first is shorter than the preface, and the second begins like it.
+        for request in ["GET / HTTP/1.0\r\n\r\n", "PRI * HTTP/1.0\r\n\r\n"] {
+            let response = exchange(request.as_bytes(), engine.clone()).await;
+            assert!(response.ends_with("routed"), "{request}: {response}");
+        }
+    }
+
+    #[tokio::test]
+    async fn http2_without_an_engine_gets_an_http1_error() {
+        let response = exchange(http2::PREFACE, None).await;
+        assert!(response.starts_with("HTTP/1.1 505 "), "{response}");
+
+        let stopped = Upstream::engine("/nonexistent".into());
+        let response = exchange(http2::PREFACE, Some(stopped)).await;
+        assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
+        assert!(
+            response.contains("cannot reach the Docker Engine"),
+            "{response}"
+        );
     }
 }

@@ -212,8 +212,13 @@ impl Daemon {
                 Some(_) if api_servers.is_empty() && scope.is_none() => MAIN_LISTENER.into(),
                 _ => address.to_string(),
             };
-            let listener = listen(socket, engine.iter().map(Upstream::socket))
+            let mut listener = listen(socket, engine.iter().map(Upstream::socket))
                 .with_context(|| format!("cannot serve the Docker API at {address}"))?;
+            if let Some(engine) = &engine
+                && scope.is_none()
+            {
+                listener.pass_http2_to(engine.clone());
+            }
 
             let api = api.get_or_insert_with(|| {
                 Api::new(status.subscribe(), lifecycle.clone()).with_state_dir(state_dir.path())
@@ -993,7 +998,8 @@ pub fn run_proxy(
     manager: PathBuf,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     Box::pin(async move {
-        let listener = listen(socket, [engine.as_path(), manager.as_path()])?;
+        let mut listener = listen(socket, [engine.as_path(), manager.as_path()])?;
+        listener.pass_http2_to(Upstream::engine(engine.clone()));
         let router = proxy::standalone::router(engine, manager);
         let mut terminate = signal(SignalKind::terminate())?;
         listener

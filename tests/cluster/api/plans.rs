@@ -24,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use crate::harness::group::Group;
+use crate::harness::pair::answer_to_http2;
 use crate::harness::plugin::SOCKETS_DIR;
 use crate::harness::process::Process;
 use crate::harness::swarmd::Swarmd;
@@ -189,6 +190,7 @@ async fn follower_under_autolock_plans_on_a_current_and_encrypted_copy() {
     deploy.api.get("/configs/recent").await.unwrap();
     let before = objects(follower).await;
     assert_eq!(deploy.socket.metadata().unwrap().mode() & 0o777, 0o600);
+    assert_eq!(answer_to_http2(&deploy.socket), "HTTP/1.1 505");
     let second = refusal(follower).await;
     assert_eq!(second.code(), Code::Aborted, "{second}");
 
