@@ -520,6 +520,9 @@ impl Roots {
     }
 
     /// Returns whether `ca` is a root or chains to one through `intermediates`. Ignores dates.
+    ///
+    /// Only an intermediate that is a CA counts (RFC 5280, section 6.1.4). Otherwise any node could
+    /// certify a CA with the key of its own certificate.
     pub(crate) fn trusts_ca(&self, ca: &Certificate, intermediates: &[Certificate]) -> bool {
         self.trusts_ca_within(ca, intermediates, CA_DEPTH_MAX)
     }
@@ -537,7 +540,7 @@ impl Roots {
 
         depth_left > 0
             && intermediates.iter().enumerate().any(|(index, candidate)| {
-                candidate.der != ca.der && ca.is_signed_by(candidate) && {
+                candidate.is_ca && candidate.der != ca.der && ca.is_signed_by(candidate) && {
                     let mut rest = intermediates.to_vec();
                     rest.remove(index);
                     self.trusts_ca_within(candidate, &rest, depth_left - 1)

@@ -643,6 +643,26 @@ mod tests {
         }
     }
 
+    // aws-lc-rs could check this signature, but a handshake cannot.
+    #[test]
+    fn chain_with_a_p521_signature_is_rejected() {
+        for (curve, is_accepted) in [("P-384", true), ("P-521", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let curve = format!("ec_paramgen_curve:{curve}");
+            let (root, _) =
+                openssl_ca(dir.path(), &["-algorithm", "EC", "-pkeyopt", &curve], "400");
+            let request = "req -new -key ca.key -subj /CN=node -CA ca.crt -CAkey ca.key -sha384 \
+                           -addext basicConstraints=CA:FALSE -out leaf";
+            openssl_ok(dir.path(), &Vec::from_iter(request.split(' ')));
+            let issued = fs::read(dir.path().join("leaf")).unwrap();
+
+            let roots = Roots::new(vec![leaf(&root)]).unwrap();
+            let result =
+                roots.verify_bundle(vec![leaf(&issued)], SystemTime::now(), Expiry::Enforce);
+            assert_eq!(result.is_ok(), is_accepted, "{curve}: {result:?}");
+        }
+    }
+
     #[test]
     fn p521_root_is_rejected() {
         let dir = tempfile::tempdir().unwrap();

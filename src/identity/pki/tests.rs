@@ -8,6 +8,7 @@ use der::{AnyRef, Decode as _, Encode as _};
 use pkcs8::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef};
 
 use super::cert::{CertError, Certificate, Expiry};
+use super::cross_sign::cross_signed;
 use super::issue::{self, NodeNames, Signed, TbsCertificate};
 use super::pem;
 use super::private_key::PrivateKey;
@@ -212,6 +213,17 @@ fn ca_is_trusted_through_an_unbroken_chain_of_bounded_length() {
         let trusts = cas[0].roots().trusts_ca(&chain[ca], &chain[intermediates]);
         assert_eq!(trusts, is_trusted, "{row}");
     }
+}
+
+#[test]
+fn node_cannot_certify_a_ca() {
+    let (root, foreign) = (new_root(), new_root());
+    let node = CertAndKey::generate(&root, NAMES, now()).unwrap();
+    let (issuer, signer) = (first(&node.certificate_pem), node.key.signer().unwrap());
+    let forged = cross_signed(&first(foreign.roots_pem()), &issuer, &signer).unwrap();
+
+    assert!(forged.is_signed_by(&issuer));
+    assert!(!root.roots().trusts_ca(&forged, &[issuer]));
 }
 
 #[test]
