@@ -77,7 +77,7 @@ pub(crate) struct Pending {
     pub removed_services: BTreeSet<String>,
     /// Tasks whose service was missing when the state was loaded.
     pub ownerless_tasks: BTreeSet<String>,
-    /// Tasks that may need a restart.
+    /// Tasks that may need a restart, or whose late result may have made their replacement needless.
     pub tasks: BTreeSet<String>,
     /// Nodes that have changed.
     pub nodes: BTreeSet<String>,

@@ -153,7 +153,8 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
 }
 
 /// Runs one reconciliation step for the replica of each task, and records when to requeue the task.
-/// Skips tasks that have been told to stop or that belong to another service mode.
+/// Skips tasks that belong to another service mode, and those that have been told to stop, unless
+/// they have completed a job's slot all the same.
 async fn advance_slots<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
@@ -167,7 +168,7 @@ async fn advance_slots<M: ServiceMode>(
     let outcomes = update_items(&mut batch, "advance a task", &tasks, |tx, due| {
         let Some(task) = tx
             .get::<Task>(&due.id)?
-            .filter(|task| task::is_runnable(task))
+            .filter(|task| task::is_runnable(task) || lifecycle::is_late_result(task))
         else {
             return Ok(None);
         };

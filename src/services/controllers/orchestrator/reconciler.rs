@@ -29,7 +29,9 @@ use crate::services::model::rollout::fallback;
 use crate::services::model::slot::{WaitLog, Wake};
 use crate::services::model::tasks::failures::{has_succeeded, seems_finished};
 use crate::services::model::tasks::history::RestartHistory;
-use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory, needs_restart};
+use crate::services::model::tasks::lifecycle::{
+    IdSource, TaskFactory, is_late_result, needs_restart,
+};
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, RecordTable, Store, StoreError, Table,
@@ -86,7 +88,7 @@ impl<M: ServiceMode> TaskLoader for Orchestrator<M> {
                 .insert(task.id.clone(), secret_ids(task));
         }
         search.add(task, |task| {
-            self.may_need_restart(task) || is_unstarted_with_secrets(task)
+            self.may_need_restart(task) || is_unstarted_with_secrets(task) || is_late_result(task)
         });
     }
 
@@ -387,7 +389,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.pending.services.insert(task.service_id.clone());
         }
 
-        if self.may_need_restart(task) {
+        if self.may_need_restart(task) || is_late_result(task) {
             self.pending.tasks.insert(task.id.clone());
         }
 

@@ -56,7 +56,9 @@
 //!    *move before stopping*, *give up a failed move*, *keep the last good spec* and *return after
 //!    a rejection*.
 //! 5. **A successor that is no longer needed is withdrawn.** If an operator rolls back while the new
-//!    image is being pulled, the old container never stops.
+//!    image is being pulled, the old container never stops. Likewise, a down node may return with
+//!    the news that a job's task has completed. If that task's replacement has not started, it is
+//!    withdrawn at once, even within its restart delay.
 //! 6. **A task waits for its service's dependencies.** This comes before the predecessor is stopped,
 //!    so the old web server keeps serving while the database is down. A drain waits only for a
 //!    dependency that is about to run, and not for a database that needs the drained node.
@@ -164,10 +166,19 @@ impl Slot {
         self.tasks.iter().filter(|task| task::is_runnable(task))
     }
 
-    /// Returns true if a task is runnable, other than one of a job's earlier runs.
+    /// Returns true if the slot needs no new task: it [is completed](Self::is_completed), or has a
+    /// runnable task other than one of a job's earlier runs.
     pub(crate) fn is_occupied(&self) -> bool {
-        self.runnable()
-            .any(|task| !is_stale_iteration(task, &self.service))
+        let is_current = |task: &Arc<Task>| !is_stale_iteration(task, &self.service);
+        self.runnable().any(is_current) || self.is_completed()
+    }
+
+    /// Returns true if a task of the job's current run has completed. That includes a task which
+    /// was told to stop: its node was cut off, and has reported the result late.
+    fn is_completed(&self) -> bool {
+        self.tasks.iter().any(|task| {
+            task::is_completed_job_task(task) && !is_stale_iteration(task, &self.service)
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::Task;
 use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
-use crate::services::model::facts::{Succession, TaskFacts};
+use crate::services::model::facts::{StopReason, Succession, TaskFacts};
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::delay;
 use crate::services::model::wait::Cause;
@@ -210,6 +210,12 @@ fn next_for_task(
     task: &Arc<Task>,
     input: &Input,
 ) -> Result<Step, StoreError> {
+    // Rule 5 comes first for a job: its work is done, so there is nothing to wait for or to retry.
+    if slot.is_completed() && is_unstarted(task) {
+        let withdrawal = Change::Remove(Arc::clone(task), StopReason::Surplus);
+        return Ok(Step::Change(vec![withdrawal]));
+    }
+
     // Rule 3: wait out the restart delay, unless the task must be replaced at once.
     let left = delay::left(source, &slot.key, task, input.now)?;
     let need = restart::need(source, slot, task)?;
@@ -285,6 +291,11 @@ fn next_for_task(
         }
         _ => Ok(Step::REST),
     }
+}
+
+/// Returns true if the task was not told to start, or its node has yet to begin the start.
+fn is_unstarted(task: &Task) -> bool {
+    task.desired_state <= READY || task::observed_state(task) <= READY
 }
 
 fn delay_cause(slot: &Slot, left: Duration) -> Cause {

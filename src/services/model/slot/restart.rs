@@ -40,8 +40,11 @@
 //! evicted, is not with its data or has lost a secret; one that its node never accepted; and one
 //! that was still waiting for a predecessor or a dependency, and has not failed by itself.
 //!
-//! Two kinds of task are never replaced: a global task whose node is no longer eligible, which
-//! [`vacate`] stops too, and a task of a job's earlier run, which is removed.
+//! Three kinds of task are never replaced: a global task whose node is no longer eligible, which
+//! [`vacate`] stops too; a task of a job's earlier run, which is removed; and a job's task whose
+//! slot another task has completed. For example, the node of `import.0` is cut off, and the job
+//! finishes there. Its replacement fails, because the rows exist already. Once the node has
+//! returned and reported the success, that failure is the last.
 //!
 //! A task that exits and is not restarted becomes the last of its slot, even if a successor was
 //! created and withdrawn in the meantime ([`has_outlived_newer_tasks`]).
@@ -277,6 +280,11 @@ fn may_restart(
     reason: &StopReason,
     history: &RestartHistory,
 ) -> Result<bool, StoreError> {
+    // Another task has done the job's work.
+    if slot.is_completed() {
+        return Ok(false);
+    }
+
     // The task waited for a predecessor or a dependency, and never started.
     let had_to_wait = Succession::of(old).is_some() || stack::has_dependencies(slot.service.spec());
     let is_unused =

@@ -216,6 +216,12 @@ pub(crate) fn needs_restart(task: &Task, must_leave_node: bool) -> bool {
     is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
 }
 
+/// Returns true for a job's task that has completed although it was told to stop, as on a node that
+/// was cut off. The task may have a replacement.
+pub(crate) fn is_late_result(task: &Task) -> bool {
+    is_completed_job_task(task) && task.desired_state == SHUTDOWN
+}
+
 /// Returns true if the task is running, or may have started without the manager knowing yet. A task
 /// that was told to stop does not count if its node is down or removed (`None`).
 pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {

@@ -82,18 +82,12 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
             && !facts.deleted_tasks.contains(&other.id)
     };
 
-    // A completion counts only if its task was never told to stop. Otherwise the success may have
-    // been reported late, as by a node that was down, when the task had a replacement already. That
-    // replacement goes on, and is restarted if it fails. The script `job_late_result` has such a
-    // late report.
-    //
     // An unfinished task counts only while it is stored: the managers delete a scheduled job's
     // outdated task that has no node, without telling it to stop.
     let mut earlier = facts.slot_of(task).iter().filter(|it| is_peer(it));
-    if earlier.any(|it| {
-        (is_wanted(it) && has_completed(it))
-            || (is_in_progress(it) && facts.tasks.contains_key(&it.id))
-    }) {
+    if earlier
+        .any(|it| has_completed(it) || (is_in_progress(it) && facts.tasks.contains_key(&it.id)))
+    {
         violate("repeats another task");
     }
 
@@ -152,7 +146,19 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
     }
 }
 
-/// Lists the tasks of earlier runs, and the idle jobs that should be running.
+/// Returns true if a task has yet to start, although another has completed its slot in that run.
+fn is_needless(task: &Task, facts: &Facts) -> bool {
+    let is_result = |it: &Arc<Task>| {
+        it.job_iteration == task.job_iteration
+            && has_completed(it)
+            && facts.tasks.contains_key(&it.id)
+    };
+    is_wanted(task)
+        && task.status().state() <= TaskState::Ready
+        && facts.slot_of(task).iter().any(is_result)
+}
+
+/// Lists the tasks of earlier runs, the needless tasks, and the idle jobs that should be running.
 pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
     // Release commands are left to `commands::survey`. A stopped job is not meant to run, and
     // `Order::survey` checks that its tasks stop.
@@ -171,6 +177,11 @@ pub(super) fn survey(facts: &Facts, backlog: &mut Backlog) {
                 PROMPTLY,
                 format!("{} outlives its run", task_name(task)),
             );
+        }
+
+        for task in facts.tasks_of(job).filter(|it| is_needless(it, facts)) {
+            let text = format!("{} waits to repeat a completed task", task_name(task));
+            backlog.add(Rule::CompletesOnce, PROMPTLY, text);
         }
 
         // The checks below are for idle jobs. A job is busy while a node has one of its tasks, or
