@@ -65,6 +65,15 @@ pub fn is_runnable(task: &Task) -> bool {
     task.desired_state <= COMPLETE
 }
 
+/// Returns the desired state with which the task is told to start.
+pub(crate) fn started_state(task: &Task) -> i32 {
+    if task.job_iteration.is_some() {
+        COMPLETE
+    } else {
+        RUNNING
+    }
+}
+
 /// Returns true if the task is running and has not been told to stop.
 pub(crate) fn is_serving(task: &Task) -> bool {
     is_runnable(task) && observed_state(task) == RUNNING

@@ -35,6 +35,7 @@
 //! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as version 0.2 did |
 //! | `try-drain NODE` | prints the warnings and notes with which a drain would begin |
 //! | `placed` | lists the nodes of the runnable tasks, or why they have none |
+//! | `docker-ps` | lists the tasks that the Docker API shows with each desired state below `shutdown` |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
 //!
@@ -52,17 +53,23 @@ use goldenscript::{ArgumentConsumer, Command, Runner};
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
 use crate::api::labels::AFFINITY_LABEL;
+use crate::api::roles::Role;
+use crate::api::task::{COMPLETE, READY, RUNNING};
+use crate::api::types::control_server::Control;
 use crate::api::types::{
-    Annotations, Cluster, ClusterSpec, Node, OrchestrationConfig, Service, ServiceSpec, Task,
-    TaskStatus, Version,
+    Annotations, Cluster, ClusterSpec, ListTasksRequest, Node, OrchestrationConfig, Service,
+    ServiceSpec, Task, TaskStatus, Version, list_tasks_request,
 };
 use crate::api::{generic, pair, time};
+use crate::identity::testutil::TestCluster;
 use crate::services::model::cluster::DEFAULT_CLUSTER;
 use crate::services::model::rollout::replace_spec;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
 use crate::services::model::volumes::stored;
 use crate::services::rpc::control::service::update::roll_back;
+use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
+use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
 };
@@ -170,6 +177,7 @@ impl World {
                 self.put(cluster);
             }
             "volumes" => return self.volumes(),
+            "docker-ps" => return self.docker_ps(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
             | "undeploy" | "volume-rm" | "try-drain" => {
                 return super::volumes::run_command(self, verb, args);
@@ -251,6 +259,30 @@ impl World {
             ..ClusterSpec::default()
         });
         self.put(cluster);
+    }
+
+    /// Lists the tasks that the Docker API returns for a filter on each desired state of a live task.
+    fn docker_ps(&mut self) -> ScriptResult<String> {
+        let security = TestCluster::new().node("manager", Role::Manager).security;
+        let options = ControlOptions::default();
+        let control = ControlService::new(self.store.store(), security, FakeGroup::new(1), options);
+
+        let mut lines = Vec::new();
+        for state in [READY, RUNNING, COMPLETE] {
+            let filters = Some(list_tasks_request::Filters {
+                desired_states: vec![state],
+                ..Default::default()
+            });
+            let request = pair::merged(tonic::Request::new(ListTasksRequest { filters }));
+            let response = self
+                .runtime
+                .block_on(Control::list_tasks(&control, request))?;
+            for task in response.into_inner().tasks {
+                lines.push(format!("{} {}", self.name(&task), format_states(&task)));
+            }
+        }
+        lines.sort();
+        Ok(lines.join("\n"))
     }
 
     /// Runs a command such as `task web.1 running/running age=5s node=n1 version=3`.

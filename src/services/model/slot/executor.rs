@@ -11,7 +11,7 @@ use tracing::debug;
 use super::log::{log_change, log_task_change};
 use super::next::next;
 use super::{Change, Input, Slot, Step, Waiting};
-use crate::api::task::{self, COMPLETE, REMOVE, RUNNING, SHUTDOWN};
+use crate::api::task::{self, REMOVE, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::Task;
 use crate::services::model::facts::{Origin, StopKind, StopReason, TaskFacts};
@@ -96,11 +96,7 @@ fn apply(
         }),
         Change::Link(task, succession) => edit(tx, &task, |task| succession.record(task)),
         Change::Start(task) => edit(tx, &task, |task| {
-            task.desired_state = if task.job_iteration.is_some() {
-                COMPLETE
-            } else {
-                RUNNING
-            };
+            task.desired_state = task::started_state(task);
             TaskFacts::edit(task, |facts| facts.is_first = false)
         }),
         Change::Stop(task, reason, _) => edit(tx, &task, |task| stop(task, SHUTDOWN, &reason)),

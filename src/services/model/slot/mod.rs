@@ -128,7 +128,7 @@ use crate::api::types::{PortConfig, Service, Task};
 use crate::storage::{Source, StoreError};
 pub(crate) use executor::{StopCause, advance, advance_task, start_attachment, stop_task};
 pub(crate) use log::WaitLog;
-pub(crate) use next::next;
+pub(crate) use next::{next, waits_only_for_down_nodes};
 pub(crate) use replace::{Replacement, is_outdated};
 
 /// One replica as it is stored: its service and all its tasks.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::replace::{self, Replacement};
 use super::{
-    Change, Changes, Disruption, Input, Request, Slot, State, Step, Waiting, Wake, restart, start,
-    update,
+    Change, Changes, Disruption, Input, Request, Slot, State, Step, Waiting, Wake, predecessors,
+    restart, start, update,
 };
 use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::Task;
@@ -33,6 +33,37 @@ pub(crate) fn next(source: &impl Source, slot: &Slot, input: &Input) -> Result<S
         }
         wait => Ok(wait),
     }
+}
+
+/// Returns true if a task would be told to start, were it not for predecessors on the nodes with
+/// these sorted IDs.
+///
+/// For example, `web.1` is pinned to a node that is down. Its replacement finds no other node, and
+/// must not start on that one before the old container is known to have stopped.
+pub(crate) fn waits_only_for_down_nodes(
+    source: &impl Source,
+    task: &Task,
+    down_node_ids: &[String],
+    input: &Input,
+) -> Result<bool, StoreError> {
+    let Some(mut slot) = Slot::of(source, task)? else {
+        return Ok(false);
+    };
+    let is_on_down_node = |other: &Arc<Task>| down_node_ids.binary_search(&other.node_id).is_ok();
+    let awaited = predecessors::awaited(source, &slot, task)?;
+    if awaited.is_empty() || !awaited.iter().all(is_on_down_node) {
+        return Ok(false);
+    }
+
+    // Ask the rules what else the task waits for, such as a delay or a dependency. They still see
+    // the predecessors outside the slot, but those are the last thing that a task waits for.
+    slot.tasks.retain(|other| !is_on_down_node(other));
+    Ok(match next(source, &slot, input)? {
+        Step::Change(changes) => matches!(&changes[..], [Change::Start(new)] if new.id == task.id),
+        Step::Wait(waits) => waits.iter().any(|wait| {
+            wait.task_id == task.id && matches!(wait.cause, Some(Cause::Predecessor { .. }))
+        }),
+    })
 }
 
 /// Applies the disruption budget to the changes that the rules call for.

@@ -1,6 +1,6 @@
 //! Task RPCs. Clients can read and delete tasks but not create them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use prost_types::Timestamp;
@@ -13,7 +13,7 @@ use super::{ControlService, fetch, required};
 use crate::api::admin::RestorePhase;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{
-    COMPLETE, READY, SHUTDOWN, has_stopped, is_runnable, is_terminal, time_in_state,
+    COMPLETE, READY, SHUTDOWN, has_stopped, is_runnable, is_terminal, started_state, time_in_state,
     writes_to_mount,
 };
 use crate::api::types::*;
@@ -21,10 +21,10 @@ use crate::api::{pair, time};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::restore::{self, PAUSED, unreported_task_ids};
-use crate::services::model::rollout::dependencies::may_have_dependencies;
+use crate::services::model::rollout::dependencies::{Readiness, may_have_dependencies};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::stored::delete_task;
-use crate::services::model::slot::{StopCause, stop_task};
+use crate::services::model::slot::{self, StopCause, stop_task};
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
@@ -42,29 +42,27 @@ impl ControlService {
         let id = required(&request.get_ref().task_id)?;
         let now = time::now();
 
-        // Read the task, the desired state that this client should see, and whether the task may be
-        // waiting for a reason that its status does not give.
+        // Read the task as this client should see it, unless that depends on what it waits for.
         let response = self
             .read(|tx: &ReadTx| {
                 let task = fetch::<Task>(tx, id)?;
-                let desired_state = DesiredStates::read(tx, as_docker)?.of(&task);
-                if unreported_task_ids(tx)?.contains(id) {
-                    return Ok((false, desired_state, as_unreported(task)));
+                let presenter = Presenter::new(tx, as_docker, now)?;
+                if presenter.may_await_down_node(&task) || may_hide_wait(tx, &task, now)? {
+                    return Ok((true, task));
                 }
-                Ok((may_hide_wait(tx, &task, now)?, desired_state, task))
+                Ok((false, presenter.show(Arc::new(task))?))
             })
             .await?;
-        let (may_wait, desired_state, _) = *response.get_ref();
-        let mut response = response.map(|(_, _, task)| task);
+        let may_wait = response.get_ref().0;
+        let mut response = response.map(|(_, task)| task);
 
         // Finding the wait may read all services, so it runs like a list.
         if may_wait {
             let task = Arc::new(response.into_inner());
             response = self
-                .list(move |tx| with_wait(tx, &Waits::new(tx, now), task, now))
+                .list(move |tx| Presenter::new(tx, as_docker, now)?.show(task))
                 .await?;
         }
-        response.get_mut().desired_state = desired_state;
         Ok(response.map(|task| GetTaskResponse { task: Some(task) }))
     }
 
@@ -115,7 +113,7 @@ impl Scan for ListTasksRequest {
         emit: Emit<Task>,
     ) -> ControlResult<()> {
         let as_docker = request.metadata().contains_key(pair::METADATA_MERGE);
-        let desired_states = DesiredStates::read(tx, as_docker)?;
+        let presenter = Presenter::new(tx, as_docker, time::now())?;
 
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
@@ -129,13 +127,8 @@ impl Scan for ListTasksRequest {
         let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
         let by = match (by, filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
-            // The index has the stored state, so it lacks the tasks that are only shown as shut down.
-            (By::All, _)
-                if filters.desired_states == [SHUTDOWN]
-                    && !desired_states.down_node_ids.is_empty() =>
-            {
-                By::All
-            }
+            // The index has the stored state, and a down node makes some tasks show another.
+            (By::All, _) if !presenter.down_node_ids.is_empty() => By::All,
             // A lookup by state may scan all tasks, so for several states, scan once and filter.
             (By::All, _) if filters.desired_states.len() == 1 => filters
                 .desired_states()
@@ -144,67 +137,102 @@ impl Scan for ListTasksRequest {
             (by, _) => by,
         };
 
-        // Apply all filters to each candidate. The status shown also says why a task waits, or that
-        // its node has not reported on it.
-        let now = time::now();
-        let waits = Waits::new(tx, now);
-        let unreported = unreported_task_ids(tx)?;
+        // Apply all filters to each candidate.
         let mut service_cache = HashMap::new();
         tx.try_each(by, |task: Arc<Task>| {
             let name = names.has_name_filter().then(|| task_name(&task));
             let runtime = || runtime_name(task.spec());
-            let desired_state = desired_states.of(&task);
             if names.all_match(&task.id, &name.unwrap_or_default())
                 && service_ids.matches(&task.service_id)
                 && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
                 && node_ids.matches(&task.node_id)
-                && enum_matches(&filters.desired_states, desired_state)
                 && labels_match(&filters.labels, &task.service_annotations().labels)
+                && (filters.desired_states.is_empty()
+                    || enum_matches(&filters.desired_states, presenter.desired_state(&task)?))
                 && (!filters.up_to_date || is_up_to_date(tx, &mut service_cache, &task)?)
             {
-                let mut shown = if unreported.contains(&task.id) {
-                    as_unreported(Arc::unwrap_or_clone(task))
-                } else {
-                    with_wait(tx, &waits, task, now)?
-                };
-                shown.desired_state = desired_state;
-                emit(shown)?;
+                emit(presenter.show(task)?)?;
             }
             Ok(())
         })
     }
 }
 
-/// The desired states of tasks as a client sees them.
-///
-/// Docker shuts down every task of a node that is down, and proxies and monitors rely on that: they
-/// use the tasks whose desired state is `running`. We keep a stateful task, so that a lost link
-/// restarts no database. The Docker API shows such a task as shut down until its node is back.
-struct DesiredStates<'a> {
-    /// The sorted IDs of the nodes whose tasks are shown as shut down.
+/// The tasks of one view of the store, as a client sees them.
+struct Presenter<'a> {
+    tx: &'a ReadTx,
+    now: Timestamp,
+    /// The sorted IDs of the down nodes, or none if the client sees the stored desired states.
     down_node_ids: &'a [String],
+    unreported_ids: BTreeSet<String>,
+    waits: Waits<'a>,
+    readiness: Readiness,
 }
 
-impl<'a> DesiredStates<'a> {
-    fn read(tx: &'a ReadTx, as_docker: bool) -> ControlResult<Self> {
+impl<'a> Presenter<'a> {
+    fn new(tx: &'a ReadTx, as_docker: bool, now: Timestamp) -> ControlResult<Self> {
         // During a restore, a node may serve although it has not found the manager yet. Nothing
         // replaces its tasks meanwhile, so proxies must keep them.
-        if !as_docker || restore::phase(tx)? != RestorePhase::Running {
-            return Ok(DesiredStates { down_node_ids: &[] });
-        }
-        Ok(DesiredStates {
-            down_node_ids: tx.down_node_ids()?,
+        let down_node_ids = if as_docker && restore::phase(tx)? == RestorePhase::Running {
+            tx.down_node_ids()?
+        } else {
+            &[]
+        };
+        Ok(Presenter {
+            tx,
+            now,
+            down_node_ids,
+            unreported_ids: unreported_task_ids(tx)?,
+            waits: Waits::new(tx, now),
+            readiness: Readiness::at(now),
         })
     }
 
-    fn of(&self, task: &Task) -> i32 {
+    /// Returns a task with its [desired state](Self::desired_state), and a status that also says
+    /// why it waits, or that its node has not reported on it.
+    fn show(&self, task: Arc<Task>) -> ControlResult<Task> {
+        let desired_state = self.desired_state(&task)?;
+        let mut shown = if self.unreported_ids.contains(&task.id) {
+            as_unreported(Arc::unwrap_or_clone(task))
+        } else {
+            with_wait(self.tx, &self.waits, task, self.now)?
+        };
+        shown.desired_state = desired_state;
+        Ok(shown)
+    }
+
+    /// Returns the desired state that the client sees.
+    ///
+    /// Docker shuts down every task of a node that is down, and tells its replacement to run.
+    /// Proxies, monitors and job runners rely on that: they use the tasks whose desired state is
+    /// `running`. We differ in two ways, and the Docker API shows neither:
+    ///
+    /// - We keep a stateful task, so that a lost link restarts no database. It is shown as shut
+    ///   down until its node is back.
+    /// - We do not start a replacement before it has a node, since that could be the node on which
+    ///   the old container still runs. It is shown as started, or a pinned service would seem to
+    ///   have no task at all.
+    fn desired_state(&self, task: &Task) -> ControlResult<i32> {
         let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
         let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
         if is_down && is_runnable(task) && !is_finished_job {
-            SHUTDOWN
-        } else {
-            task.desired_state
+            return Ok(SHUTDOWN);
         }
+
+        let mut input = slot::Input::new(self.now, slot::Request::Continue);
+        input.readiness = Some(&self.readiness);
+        if self.may_await_down_node(task)
+            && slot::waits_only_for_down_nodes(self.tx, task, self.down_node_ids, &input)?
+        {
+            return Ok(started_state(task));
+        }
+        Ok(task.desired_state)
+    }
+
+    /// Returns false if the task is certain not to be shown as started before it is. Finding out
+    /// more may read all services.
+    fn may_await_down_node(&self, task: &Task) -> bool {
+        task.desired_state == READY && task.node_id.is_empty() && !self.down_node_ids.is_empty()
     }
 }
 

@@ -3,7 +3,9 @@
 use super::*;
 use crate::api::admin::RestorePhase;
 use crate::api::pair;
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::restore;
+use crate::services::testutil::objects;
 
 /// Calls every Get RPC with `id` and returns the status texts.
 #[allow(clippy::field_reassign_with_default)] // Some of the requests have more fields.
@@ -254,4 +256,47 @@ async fn docker_api_shows_a_task_on_a_down_node_as_shut_down() {
         assert_eq!(docker_tasks(&env, Running).await, ["t1", "t2"]);
         assert!(docker_tasks(&env, Shutdown).await.is_empty());
     }
+}
+
+#[tokio::test]
+async fn docker_api_shows_a_task_that_waits_only_for_a_down_node_as_started() {
+    use TaskState::{Pending, Ready, Running, Shutdown};
+    let env = Fixture::new();
+    env.put([
+        node("down", NodeRole::Worker, node_status::State::Down),
+        node("up", NodeRole::Worker, node_status::State::Ready),
+    ])
+    .await;
+
+    // Each service has tasks that are stopping on some nodes, and a replacement without a node.
+    for (name, node_ids, delay_secs) in [
+        ("pinned", &["down"][..], 0),
+        ("delayed", &["down"], 3600),
+        ("stopping", &["down", "up"], 0),
+    ] {
+        env.put([objects::service(name)]).await;
+        env.put(node_ids.iter().map(|node_id| Task {
+            slot: 1,
+            desired_state: Shutdown.into(),
+            ..task(&format!("{name}-{node_id}"), name, node_id, Running)
+        }))
+        .await;
+
+        let mut replacement = Task {
+            slot: 1,
+            desired_state: Ready.into(),
+            ..task(name, name, "", Pending)
+        };
+        let delay = std::time::Duration::from_secs(delay_secs);
+        TaskFacts::edit(&mut replacement, |facts| facts.own_delay = Some(delay));
+        env.put([replacement]).await;
+    }
+
+    assert_eq!(docker_tasks(&env, Running).await, ["pinned"]);
+    assert_eq!(docker_tasks(&env, Ready).await, ["delayed", "stopping"]);
+
+    // Other clients see the stored state.
+    let list = Request::new(ListTasksRequest::default());
+    let tasks = ok(Control::list_tasks(&env.control, list).await).tasks;
+    assert!(tasks.iter().all(|task| task.desired_state() != Running));
 }
