@@ -59,7 +59,7 @@ use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::start_delay;
 use crate::services::model::rollout::dependencies::RESTART_WAIT_MAX;
 use crate::services::model::rollout::policy::{self, Policy};
-use crate::services::model::{budget, drain, restore};
+use crate::services::model::{budget, drain, restore, volumes};
 use crate::services::rpc::control::service::writers::describe_twin;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::dispatcher::{NodeUpdate, Write};
@@ -264,7 +264,11 @@ impl PlanRunner {
                 plan.warnings = self.twin_warnings(&requested)?;
                 self.wait_for_rest().await?;
             }
-            Kind::Drain(request) => plan.refusal = self.drain(request).await?.unwrap_or_default(),
+            Kind::Drain(request) => {
+                let node = self.node(&request.node_id)?;
+                plan.warnings = volumes::options::describe_drain(&requested, &node)?;
+                plan.refusal = self.drain(request).await?.unwrap_or_default();
+            }
             Kind::Lose(loss) => plan.quorum = Some(self.lose(&loss.node_ids).await?),
         }
 

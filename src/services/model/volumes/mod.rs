@@ -14,6 +14,7 @@
 //! - `tasks`: the checks and edits that accompany a task's changes, in their transactions.
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
 //! - `awaited`: the volumes whose data must be confirmed on a restored host.
+//! - `options`: the warnings about a driver or options that an Engine ignores.
 //! - `diagnosis`: the texts and remedies for a task that is separated from its data.
 //! - `maintenance`: background maintenance of the records, which the scheduler runs.
 
@@ -23,6 +24,7 @@ pub(crate) mod decision;
 pub(crate) mod diagnosis;
 pub(crate) mod homes;
 pub(crate) mod maintenance;
+pub(crate) mod options;
 pub(crate) mod pin;
 pub mod spec;
 pub(crate) mod stored;

@@ -15,7 +15,7 @@ use crate::api::types::{
 };
 
 /// Maximum number of volumes that are tracked per task. Writable ones come first.
-const VOLUMES_PER_TASK_MAX: usize = 16;
+pub(super) const VOLUMES_PER_TASK_MAX: usize = 16;
 
 /// Maximum length of a volume's name, which becomes the name of a directory on its node.
 const NAME_BYTES_MAX: usize = 255;
@@ -396,7 +396,7 @@ pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> 
 /// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
 /// `None`, because a replacement would not use it. So is a name beyond [`NAMES_WORK_MAX`], which
 /// Docker or an earlier version may have stored.
-fn expand(
+pub(super) fn expand(
     mounts: &[&Mount],
     service_id: &str,
     service: &Annotations,

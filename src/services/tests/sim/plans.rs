@@ -519,6 +519,7 @@ fn render(report: &PlanReport) -> String {
         ));
     }
 
+    lines.extend(report.warnings.iter().map(|text| format!("! {text}")));
     if !report.refusal.is_empty() {
         lines.push(format!("refused: {}", report.refusal));
     }

@@ -35,6 +35,7 @@ use crate::services::model::drain::{self, Options, status};
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::slot::Slot;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
+use crate::services::model::volumes::options;
 use crate::services::model::volumes::spec::{data_paths, local_volumes};
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, fetch, required};
@@ -308,13 +309,16 @@ impl Plan {
     }
 
     /// Names each replica that leaves its data behind. That is only a note if its service has asked
-    /// for it with a label, as a proxy or a cache does.
+    /// for it with a label, as a proxy or a cache does. Also names the volumes that only seem to be
+    /// on shared storage.
     fn warn_about_volumes(
         &mut self,
         view: &ReadTx,
         node: &Node,
         replicas: &[Arc<Task>],
     ) -> Result<(), StoreError> {
+        self.response.warnings = options::describe_drain(view, node)?;
+
         for task in replicas {
             if self.staying.contains_key(&task.id) {
                 continue;

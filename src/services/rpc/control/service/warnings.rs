@@ -29,7 +29,7 @@ use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::diagnosis;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::{Affinity, Overlap, Policy, Replica, Scale};
-use crate::services::model::volumes::{pin, stored};
+use crate::services::model::volumes::{options, pin, stored};
 use crate::services::model::wait::cluster_volumes;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::ControlService;
@@ -233,13 +233,15 @@ fn collect(
     old: Option<&Service>,
     is_plan: bool,
 ) -> Result<Vec<String>, StoreError> {
-    // A second writer goes first, since the number of warnings is limited.
+    // Risks to data go first, since the number of warnings is limited.
     let policy = stored::policy(view, service)?;
     let mut texts = Vec::new();
     texts.extend(writers::describe_replicas(view, service, old)?);
     if old.is_none() && !is_plan {
         texts.extend(writers::describe_twin(view, view, service)?);
     }
+    let old = old.map(Service::spec);
+    texts.extend(options::describe_change(view, service, old)?);
 
     // Warn of labels that have no effect.
     for ignored in dependencies::ignored(view, service)? {
@@ -258,7 +260,6 @@ fn collect(
     }
 
     // Warn of secrets and mounts that may not be what the operator expects.
-    let old = old.map(Service::spec);
     if let Some(old) = old {
         texts.extend(replaced_secrets(view, service.spec(), old)?);
     }
