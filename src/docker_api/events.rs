@@ -1,9 +1,10 @@
 //! Cluster events: a watch on the local manager, converted to Docker's format and buffered.
 //!
 //! At startup, the buffer is refilled from the raft log. The log has neither the previous versions
-//! of objects nor the times of removals, so both are inferred from the preceding events.
+//! of objects nor the times of removals, so both are inferred from the surrounding events.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::filters::Filters;
 use super::models::{self, Fields, Writer};
-use super::state::LocalNode;
+use super::state::{LocalNode, NodeState};
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::object::Object;
@@ -35,6 +36,9 @@ const CAPACITY: usize = 1024;
 /// The number of raft log entries that are searched for past events.
 const REPLAY_ENTRIES: u64 = 2048;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest wait for the event that follows a past removal, and so bounds its time. A watch does
+/// not say when it has reached the end of the log.
+const NEXT_EVENT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The event types that a manager emits.
 const SWARM_KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
 /// The other event types, which only an Engine emits but clients may use as filter keys.
@@ -84,8 +88,25 @@ impl EventLog {
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
     /// version that it delivered. If the raft log no longer reaches back that far, subscribers are
     /// disconnected, since they would miss events.
+    ///
+    /// So are the subscribers that a restarted manager gets before it has reached a leader. The
+    /// changes that the manager has missed are news to them, but cannot be told from older ones. A
+    /// node that becomes a manager only later has missed nothing: as with Docker, a stream stays
+    /// open across `docker swarm init`, a join and a promotion.
     pub(crate) async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
-        let mut recorder = Recorder::default();
+        let has_started = |node: &LocalNode| {
+            use NodeState::{Inactive, Manager, Worker};
+            matches!(node.state, Inactive | Worker | Manager(_))
+        };
+        let was_manager = match node.wait_for(has_started).await {
+            Ok(node) => node.is_restarted && matches!(node.state, NodeState::Manager(_)),
+            Err(_) => return,
+        };
+
+        let mut recorder = Recorder {
+            has_gap: was_manager,
+            ..Recorder::default()
+        };
         loop {
             let Ok(channel) = node.borrow_and_update().state.channel() else {
                 if node.changed().await.is_err() {
@@ -111,6 +132,10 @@ struct Recorder {
     index: u64,
     /// The time of the latest event.
     latest_time: Timestamp,
+    /// The time at which recording began. All past events are earlier.
+    started_at: Timestamp,
+    /// The past removals that are held back until the next event bounds their time.
+    undated: Vec<Event>,
     /// The last seen values of each node and service, by ID.
     tracked: HashMap<String, TrackedValues>,
     /// Whether events were lost, and the subscribers have yet to be disconnected.
@@ -131,10 +156,12 @@ impl Recorder {
         let mut replay_end = 0;
         // On first contact with a cluster, start with the recent changes in its raft log.
         if cluster_id != self.cluster_id {
+            let started_at = time::now();
             let index = replay_start(channel, applied_index).await;
             *self = Recorder {
                 cluster_id,
                 index,
+                started_at,
                 ..Default::default()
             };
             replay_end = applied_index;
@@ -143,6 +170,7 @@ impl Recorder {
         // Recovery from a backup can shorten the raft log.
         self.index = self.index.min(applied_index);
         let result = self.follow(log, channel, replay_end).await;
+        self.release_undated(log, self.started_at);
         // Skip the past events even if replaying them failed, so that they cannot block new ones.
         self.index = self.index.max(replay_end);
 
@@ -167,7 +195,7 @@ impl Recorder {
         replay_end: u64,
     ) -> Result<(), Status> {
         let mut stream = watch_from(channel, self.index).await?;
-        while let Some(message) = stream.message().await? {
+        while let Some(message) = self.next_message(log, &mut stream).await? {
             self.index = message.version.map_or(self.index, |version| version.index);
             for change in message.events {
                 let object = change.object.as_ref().and_then(|o| o.object.as_ref());
@@ -179,16 +207,51 @@ impl Recorder {
                     log.recent.lock().retain(|event| event.id != node.id);
                     self.tracked.remove(&node.id);
                 } else if let Some(event) = self.convert(change, self.index <= replay_end) {
-                    log.push(Arc::new(event));
+                    self.publish(log, event);
                 }
             }
         }
         Ok(())
     }
 
+    /// Waits for the watch's next message. Releases the undated removals if none comes at once.
+    async fn next_message(
+        &mut self,
+        log: &EventLog,
+        stream: &mut Streaming<WatchMessage>,
+    ) -> Result<Option<WatchMessage>, Status> {
+        if !self.undated.is_empty() {
+            match tokio::time::timeout(NEXT_EVENT_TIMEOUT, stream.message()).await {
+                Ok(message) => return message,
+                Err(_) => self.release_undated(log, self.started_at),
+            }
+        }
+        stream.message().await
+    }
+
+    /// Adds an event to the log, or holds it back if its time is unknown.
+    fn publish(&mut self, log: &EventLog, event: Event) {
+        if event.time_max.is_some() {
+            self.undated.push(event);
+            return;
+        }
+        self.release_undated(log, event.time);
+        log.push(Arc::new(event));
+    }
+
+    /// Adds the undated removals to the log, as having happened no later than `time_max`.
+    fn release_undated(&mut self, log: &EventLog, time_max: Timestamp) {
+        let time_max = std::cmp::min_by_key(time_max, self.started_at, time::timestamp_nanos);
+        for mut event in self.undated.drain(..) {
+            event.time_max = Some(time_max);
+            log.push(Arc::new(event));
+        }
+    }
+
     /// Converts a change to an event, and remembers the object's values for its next change.
     fn convert(&mut self, change: watch_message::Event, replayed: bool) -> Option<Event> {
         let mut action = change.action();
+        let is_undated = replayed && action == WatchActionKind::WatchActionRemove;
         let mut object = change.object?.object?;
         if let Some(annotations) = hidden_version(&mut object) {
             // A removed secret or config may be kept, hidden, for a rollback. Clients get the
@@ -245,6 +308,7 @@ impl Recorder {
             id,
             attributes,
             time,
+            time_max: is_undated.then_some(self.started_at),
             replayed,
         })
     }
@@ -317,15 +381,31 @@ pub(crate) struct Event {
     action: &'static str,
     id: String,
     attributes: BTreeMap<String, String>,
+    /// The time of the change or, if that is unknown, the earliest possible one.
     time: Timestamp,
+    /// The latest possible time of the change, if its time is unknown.
+    time_max: Option<Timestamp>,
     /// Whether the change happened before recording began.
     pub replayed: bool,
 }
 
 impl Event {
     /// Returns the time of the change in nanoseconds since 1970.
-    pub(crate) fn nanos(&self) -> i128 {
+    fn nanos(&self) -> i128 {
         time::timestamp_nanos(&self.time)
+    }
+
+    /// Returns true if the change may have happened within `window`, in nanoseconds since 1970.
+    ///
+    /// In doubt, a removal is delivered. A client that gets it twice loses nothing, but one that
+    /// misses it would keep a removed service forever.
+    pub(crate) fn may_be_within(&self, window: &RangeInclusive<i128>) -> bool {
+        let earliest = self.nanos();
+        let latest = self
+            .time_max
+            .as_ref()
+            .map_or(earliest, time::timestamp_nanos);
+        earliest <= *window.end() && latest.max(earliest) >= *window.start()
     }
 
     /// Returns whether the event passes `filters`. As in Docker, a filter such as `service=web`
@@ -418,21 +498,41 @@ mod tests {
 
     use super::*;
     use crate::api::roles::Role;
-    use crate::api::types::Cluster;
+    use crate::api::types::{Cluster, Service};
     use crate::identity::testutil::TestCluster;
     use crate::identity::tls::connect::control_channel;
     use crate::services::rpc::control::{ControlOptions, ControlService};
     use crate::services::rpc::watch::WatchService;
     use crate::services::testutil::group::FakeGroup;
+    use crate::services::testutil::objects;
     use crate::storage::testutil::TestStore;
 
-    /// Serves the Control and Watch services. Each watch ends as soon as it is established.
-    fn serve(store: &TestStore) -> Channel {
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    async fn store_with_cluster() -> TestStore {
+        let store = TestStore::new();
+        let cluster = Cluster {
+            id: "cluster".into(),
+            ..Cluster::default()
+        };
+        store.update(|tx| tx.create(cluster)).await.unwrap();
+        store
+    }
+
+    async fn create(store: &TestStore, name: &str) {
+        let service = objects::service(name);
+        store.update(|tx| tx.create(service)).await.unwrap();
+    }
+
+    async fn remove(store: &TestStore, name: &str) {
+        store.update(|tx| tx.delete::<Service>(name)).await.unwrap();
+    }
+
+    /// Serves the Control and Watch services. Watches end once `stopped` is cancelled.
+    fn serve(store: &TestStore, stopped: CancellationToken) -> Channel {
         let security = TestCluster::new().node("manager", Role::Manager).security;
         let options = ControlOptions::default();
         let control = ControlService::new(store.store(), security, FakeGroup::new(1), options);
-        let stopped = CancellationToken::new();
-        stopped.cancel();
         let routes = control
             .routes()
             .add_service(WatchService::new(store.store(), stopped).server());
@@ -450,13 +550,10 @@ mod tests {
 
     #[tokio::test]
     async fn subscribers_are_disconnected_when_events_are_lost() {
-        let store = TestStore::new();
-        let cluster = Cluster {
-            id: "cluster".into(),
-            ..Cluster::default()
-        };
-        store.update(|tx| tx.create(cluster)).await.unwrap();
-        let channel = serve(&store);
+        let store = store_with_cluster().await;
+        let stopped = CancellationToken::new();
+        stopped.cancel();
+        let channel = serve(&store, stopped);
         let log = EventLog::new();
         let (_, mut subscriber) = log.subscribe();
 
@@ -474,5 +571,76 @@ mod tests {
             subscriber.try_recv(),
             Err(broadcast::error::TryRecvError::Closed)
         ));
+    }
+
+    #[tokio::test]
+    async fn only_a_restarted_manager_disconnects_its_early_subscribers() {
+        for (is_restarted, state, stays_open) in [
+            (true, NodeState::Pending, false),
+            (true, NodeState::Locked, false),
+            (true, NodeState::Worker, true),
+            (false, NodeState::Inactive, true),
+            (false, NodeState::Pending, true),
+        ] {
+            let case = format!("{state:?}, restarted: {is_restarted}");
+            let store = store_with_cluster().await;
+            create(&store, "web").await;
+            let node = watch::Sender::new(LocalNode {
+                state,
+                is_restarted,
+                ..LocalNode::default()
+            });
+
+            // The recorder sees the first state before the node becomes a manager.
+            let log = Arc::new(EventLog::new());
+            let (_, mut subscriber) = log.subscribe();
+            let mut recording = Box::pin(log.record(node.subscribe()));
+            assert!(futures::poll!(&mut recording).is_pending());
+            let channel = serve(&store, CancellationToken::new());
+            node.send_modify(|node| node.state = NodeState::Manager(channel));
+
+            let first = tokio::select! {
+                () = &mut recording => panic!("the recorder has ended"),
+                first = tokio::time::timeout(TIMEOUT, subscriber.recv()) => first.unwrap(),
+            };
+            assert_eq!(first.is_ok(), stays_open, "{case}");
+        }
+    }
+
+    #[tokio::test]
+    async fn past_removal_is_delivered_unless_a_later_event_precedes_the_window() {
+        let now = || time::timestamp_nanos(&time::now());
+        let store = store_with_cluster().await;
+        for name in ["old", "web", "db"] {
+            create(&store, name).await;
+        }
+        remove(&store, "old").await;
+        create(&store, "cache").await;
+        let stopped_at = now();
+        remove(&store, "web").await;
+        create(&store, "new").await;
+        remove(&store, "db").await;
+
+        // Record the whole log. No event follows the last removal.
+        let log = Arc::new(EventLog::new());
+        let (_, mut subscriber) = log.subscribe();
+        let node = watch::Sender::new(LocalNode {
+            state: NodeState::Manager(serve(&store, CancellationToken::new())),
+            ..LocalNode::default()
+        });
+        tokio::spawn(log.record(node.subscribe()));
+        let mut events = Vec::new();
+        while events.len() < 8 {
+            let event = tokio::time::timeout(TIMEOUT, subscriber.recv()).await;
+            events.push(event.unwrap().unwrap());
+        }
+
+        let since = |start: i128| {
+            let window = start..=i128::MAX;
+            let selected = events.iter().filter(|event| event.may_be_within(&window));
+            Vec::from_iter(selected.map(|event| format!("{} {}", event.action, event.id)))
+        };
+        assert_eq!(since(stopped_at), ["remove web", "create new", "remove db"]);
+        assert!(since(now()).is_empty());
     }
 }

@@ -14,6 +14,8 @@ use crate::services::rpc::control::DirectReader;
 #[derive(Clone, Debug, Default)]
 pub struct LocalNode {
     pub state: NodeState,
+    /// Whether this process has started from the stored state of a node.
+    pub is_restarted: bool,
     /// The node ID; empty until it is known.
     pub id: String,
     /// The advertised host, without a port; empty until it is known.

@@ -207,7 +207,7 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     }
 
     let (mut past, receiver) = cx.events.subscribe();
-    past.retain(|event| wants_past && window.contains(&event.nanos()));
+    past.retain(|event| wants_past && event.may_be_within(&window));
 
     let remaining = until.map_or(Duration::MAX, |until| {
         time::to_std_or_zero(Some(&time::between(&time::now(), &until)))
@@ -218,8 +218,7 @@ pub(crate) fn events(cx: &Context, call: &Call) -> Result<Response> {
     });
     // Shortly after startup, the event log is refilled with past events from the raft log. Those
     // arrive on the live stream too, and are sent only if they fall within the requested times.
-    let live =
-        live.try_filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
+    let live = live.try_filter(move |event| ready(!event.replayed || event.may_be_within(&window)));
 
     // Send the past events, and then the live ones up to `until`.
     let lines = stream::iter(past)

@@ -194,8 +194,12 @@ impl Daemon {
         }
         let state_dir = Arc::new(open_state_dir(&config.state_dir)?);
 
-        let status = watch::Sender::new(LocalNode::default());
-        if locked::has_node(&state_dir) || !daemon.wait_for_init {
+        let is_restarted = locked::has_node(&state_dir);
+        let status = watch::Sender::new(LocalNode {
+            is_restarted,
+            ..LocalNode::default()
+        });
+        if is_restarted || !daemon.wait_for_init {
             status.send_modify(|status| status.state = NodeState::Pending);
         }
         let (lifecycle, commands) = Lifecycle::channel();

@@ -247,6 +247,46 @@ async fn watches_end_with_an_error_when_their_manager_needs_a_snapshot() {
     assert!(end.is_err(), "`docker events` ends as if it were complete");
 }
 
+/// A restarted manager cannot tell the changes that it has missed from older ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn events_of_a_restarted_manager_miss_no_removal_silently() {
+    let mut group = Group::start_with_docker_api(3).await;
+    let leader = group.wait_converged().await;
+    let follower = (leader + 1) % 3;
+    let socket = group.nodes[follower].docker_api_socket();
+    let on_leader = |group: &Group, args: &[&str]| {
+        tokio::task::block_in_place(|| group.nodes[leader].ctl(args));
+    };
+    on_leader(&group, &["network", "create", "gone"]);
+
+    group.nodes[follower].kill();
+    let stopped_at = swarm_manager::api::time::now();
+    on_leader(&group, &["network", "rm", "gone"]);
+
+    // A stream that is opened before the manager has reached a leader ends with an error.
+    group.network().set_links_of(follower, Link::Cut);
+    group.nodes[follower].spawn();
+    let early = eventually("the Docker API answers", || async {
+        let response = docker_request(&socket, "GET", "/events", None).await;
+        response.map_err(|error| error.to_string())
+    })
+    .await;
+    group.network().heal();
+    let end = tokio::time::timeout(TIMEOUT, early.into_body().collect()).await;
+    assert!(end.expect("the stream stays open").is_err());
+
+    // The client resumes from the time of the stop.
+    let uri = format!(
+        "/events?since={}.{:09}&filters=%7B%22event%22:%5B%22remove%22%5D%7D",
+        stopped_at.seconds, stopped_at.nanos
+    );
+    let response = docker_request(&socket, "GET", &uri, None).await;
+    let first = tokio::time::timeout(TIMEOUT, response.unwrap().body_mut().frame()).await;
+    let first = first.expect("the removal is missing").unwrap().unwrap();
+    let event: serde_json::Value = serde_json::from_slice(first.data_ref().unwrap()).unwrap();
+    assert_eq!(event["Actor"]["Attributes"]["name"], "gone");
+}
+
 mod counted {
     use super::*;
 
