@@ -44,7 +44,7 @@ use crate::runtime::blocking;
 use crate::services::model::restore;
 use crate::services::rpc::dispatcher::ColdStart;
 use crate::services::server::InterimServer;
-use crate::storage::dir::safety::Marker;
+use crate::storage::dir::safety::{Marker, PendingJoin, PendingPause};
 use crate::storage::dir::{ballast, quarantine};
 use crate::storage::log::{Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::snapshot::Incoming;
@@ -164,7 +164,7 @@ async fn choose_and_start(
     let dir = &config.state_dir;
     let members = data.as_ref().map(|data| data.members.clone());
     let members = members.unwrap_or_default();
-    let pending_join = Marker::JoinPending.read(dir)?;
+    let pending_join = PendingJoin::read(dir)?;
 
     // Verify the database before probing. Verification reads everything, and if it came second, the
     // other managers could return and elect a leader after we had found them lost.
@@ -193,8 +193,7 @@ async fn choose_and_start(
     // commit of the pause, the next start would otherwise serve the old state.
     match condition {
         RaftData::Intact(log) if is_forced && may_be_outdated(&log, request) => {
-            let text = Marker::PausePending.read(dir)?.unwrap_or_default();
-            Marker::PausePending.set(dir, &text)?;
+            PendingPause::read(dir)?.unwrap_or_default().write(dir)?;
         }
         RaftData::Empty => Marker::PausePending.clear(dir)?,
         RaftData::Intact(_) | RaftData::Corrupt => {}
@@ -241,8 +240,8 @@ async fn choose_and_start(
     }
 
     // Commit the pause before anything is served.
-    if let Some(text) = Marker::PausePending.read(dir)? {
-        commit_pending_pause(config, &started.member, &started.store, &text).await?;
+    if let Some(pending) = PendingPause::read(dir)? {
+        commit_pending_pause(config, &started.member, &started.store, pending).await?;
 
         // If this was the only manager, the nodes have no lost managers to dial first. They need no
         // extra time, so a node that stays silent is down.
@@ -292,11 +291,11 @@ async fn commit_pending_pause(
     config: &ManagerConfig,
     member: &Handle,
     store: &Store,
-    marker_text: &str,
+    pending: PendingPause,
 ) -> Result<(), ManagerError> {
     let node_id = config.security.current().node_id().to_owned();
     pause(member, store, &node_id).await?;
-    if let Ok(backup_unix_s) = marker_text.parse() {
+    if let Some(backup_unix_s) = pending.archive_unix_s {
         hold_pause(store, backup_unix_s).await?;
     }
 
@@ -435,16 +434,14 @@ fn describe_data(
 
 /// Probes the known managers until a start mode can be chosen, and returns the mode with the peers'
 /// last reports. A forced recovery takes several rounds, since the peers may be in an election.
-///
-/// `pending_join` is the text of [`Marker::JoinPending`]: the address to join through, if any.
 async fn choose_mode(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
     data: RaftData,
     members: &[RaftMember],
-    pending_join: Option<String>,
+    pending_join: Option<PendingJoin>,
 ) -> Result<(StartMode, Vec<PeerReport>), StartError> {
-    let rejoin_addr = pending_join.as_deref().filter(|addr| !addr.is_empty());
+    let rejoin_addr = pending_join.as_ref().and_then(|join| join.addr.as_deref());
     let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
     addrs.extend(members.iter().map(|member| member.addr.clone()));
     addrs.extend(rejoin_addr.map(str::to_owned));
@@ -523,7 +520,11 @@ async fn join(
     mut data: OpenData,
     addr: Option<&str>,
 ) -> Result<OpenData, ManagerError> {
-    Marker::JoinPending.set(&config.state_dir, addr.unwrap_or_default())?;
+    let pending = PendingJoin {
+        addr: addr.map(str::to_owned),
+    };
+    pending.write(&config.state_dir)?;
+
     let raft_id = data
         .log
         .identity()

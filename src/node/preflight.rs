@@ -18,7 +18,7 @@ use crate::manager::ManagerError;
 use crate::storage::RaftStoreOptions;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::remedy::Remedy;
-use crate::storage::dir::safety::Marker;
+use crate::storage::dir::safety::PendingJoin;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::recovery::ReadOnlyStores;
 
@@ -119,7 +119,7 @@ pub(crate) async fn check_join_flags(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
-            Marker::JoinPending.set(dir, "")?;
+            PendingJoin::default().write(dir)?;
             quarantine::create(dir, Scope::Node)?;
             Ok(IdentityState::Quarantined)
         }

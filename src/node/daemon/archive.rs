@@ -21,7 +21,7 @@ use crate::runtime::blocking;
 use crate::storage::backup::restore::restore_in;
 use crate::storage::backup::{Backup, BackupError, mirror};
 use crate::storage::dir::remedy::{Remedy, is_systemd_unit, shell_word};
-use crate::storage::dir::safety::Marker;
+use crate::storage::dir::safety::PendingPause;
 use crate::storage::dir::staging::Staging;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -97,8 +97,10 @@ impl Archive {
         let staging = restore_in(backup, dir, &ring, &mut |_| ControlFlow::Continue(()))?;
         let adopted = adopt_address(staging.path(), &backup.manifest.addresses())?;
 
-        let created = backup.header.created_unix_s.to_string();
-        Marker::PausePending.set(&StateDir::open(staging.path())?, &created)?;
+        let pause = PendingPause {
+            archive_unix_s: Some(backup.header.created_unix_s),
+        };
+        pause.write(&StateDir::open(staging.path())?)?;
         Ok((staging, adopted))
     }
 

@@ -27,7 +27,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::{children, remove_directory};
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::remedy::{PACKAGED_DIR, Remedy};
-use crate::storage::dir::safety::Marker;
+use crate::storage::dir::safety::{Marker, PendingJoin};
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, WatermarkFile};
@@ -100,7 +100,7 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
     }
 
     // Set the marker first, so that a crash never leaves the node with neither data nor marker.
-    Marker::JoinPending.set(&dir, &join_addr.unwrap_or_default())?;
+    PendingJoin { addr: join_addr }.write(&dir)?;
     let copy = dir
         .has_raft_data()
         .then(|| quarantine::create(&dir, Scope::RaftData));

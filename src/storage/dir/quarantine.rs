@@ -19,7 +19,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use super::ballast;
 use super::files::{self, children};
-use super::safety::Marker;
+use super::safety::{Marker, PendingJoin};
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
 /// The number of copies that are kept. A new one displaces the oldest.
@@ -131,7 +131,7 @@ pub(crate) fn list(root: &Path) -> Result<Vec<PathBuf>, StateDirError> {
 /// is consumed. The previous data is quarantined, and the path of that copy is returned.
 pub(crate) fn replace(dir: &StateDir, source: &StateDir) -> Result<Option<PathBuf>, StateDirError> {
     // Until the last file has arrived, the node must not take itself for a new one.
-    Marker::JoinPending.set(dir, "")?;
+    PendingJoin::default().write(dir)?;
 
     let has_state = raft_entries(dir).any(|path| path.exists());
     // Unlike `create`, this erases no older copy, because `source` may have been built from one.

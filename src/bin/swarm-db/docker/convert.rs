@@ -23,7 +23,7 @@ use swarm_manager::identity::{Dek, DekHeaders};
 use swarm_manager::raft::{ForcePlan, replay};
 use swarm_manager::services::controllers::allocator::services_sharing_addresses;
 use swarm_manager::storage::crypto::seal::DekRing;
-use swarm_manager::storage::dir::safety::Marker;
+use swarm_manager::storage::dir::safety::PendingPause;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::log::RaftLog;
@@ -213,7 +213,7 @@ impl Converter {
         if let Mode::Takeover(addr) = mode {
             let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
             // A takeover is an offline `--force-new-cluster`.
-            Marker::PausePending.set(&dir, "")?;
+            PendingPause::default().write(&dir)?;
             plan.execute(&mut log, &addr, /* detached */ false)?;
             replay(&log, &store)?;
         }
