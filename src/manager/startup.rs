@@ -9,6 +9,10 @@
 //! - Resume: continue as the member that the log describes. This is an ordinary restart.
 //! - Force: become the only member of a new epoch, because the quorum is lost.
 //!
+//! The choice also says what becomes of the pause, the fence and the flag's marker, and whether the
+//! nodes get extra time. This module only carries that out, in an order that survives a crash:
+//! [`prepare`] writes to the disk, [`launch`] starts the member, and [`finish`] commits the pause.
+//!
 //! A refused start leaves the raft data unchanged, so the operator can still try another remedy.
 //! `docs/design/membership.md` has the rules.
 
@@ -35,8 +39,8 @@ use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::membership::recovery::members_at_end;
 use crate::raft::membership::start_mode::{
-    self, LocalLog, OpaquePeer, PeerReport, RaftData, RecoveryRequest, StartError, StartFacts,
-    StartMode,
+    self, Choice, Grace, LocalLog, OpaquePeer, Pause, PeerReport, RaftData, RecoveryRequest,
+    StartError, StartFacts, StartMode, Startup,
 };
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
@@ -71,9 +75,7 @@ pub(crate) struct StartedMember {
     pub fence: StoredFence,
     /// Whether the member has yet to catch up after a join.
     pub joined: bool,
-    /// Set if nodes get extra time before they are marked down. After a power cut, this manager
-    /// finds no leader and the workers may still be booting. After a forced recovery, the workers
-    /// are still dialling the lost managers.
+    /// Set if nodes get extra time before they are marked down; see [`Grace`].
     pub cold_start: Option<ColdStart>,
 }
 
@@ -152,9 +154,8 @@ fn announce_recovery(
     Ok(stub?)
 }
 
-/// Chooses the start mode, prepares the data for it and starts the member. Corrupt `data` is passed
-/// in as an error, because the remedy depends on the probes: rejoin if a peer responds, and
-/// otherwise salvage.
+/// Chooses how to start, and does so. Corrupt `data` is passed in as an error, because the remedy
+/// depends on the probes: rejoin if a peer responds, and otherwise salvage.
 async fn choose_and_start(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
@@ -181,78 +182,96 @@ async fn choose_and_start(
         (data, ..) => (data, Err(ManagerError::from(StartError::NothingToRecover))),
     };
 
-    let (mode, mut peers) =
-        match choose_mode(config, request, condition, &members, pending_join).await {
+    let (startup, mut peers) =
+        match probe_and_choose(config, request, condition, &members, pending_join).await {
             Ok(choice) => choice,
             Err(refusal) => return Err(explain_refusal(config, &refusal, data)),
         };
-    tracing::info!(?mode, "starting raft member");
-    let is_forced = matches!(mode, StartMode::Force { .. });
+    tracing::info!(mode = ?startup.mode, "starting raft member");
 
-    // A forced recovery removes the log's own mark of a restore. If we crashed between that and the
-    // commit of the pause, the next start would otherwise serve the old state.
-    match condition {
-        RaftData::Intact(log) if is_forced && may_be_outdated(&log, request) => {
-            PendingPause::read(dir)?.unwrap_or_default().write(dir)?;
-        }
-        RaftData::Empty => Marker::PausePending.clear(dir)?,
-        RaftData::Intact(_) | RaftData::Corrupt => {}
-    }
-
-    let data = match &mode {
-        StartMode::Bootstrap => bootstrap(config, data?)?,
-        StartMode::Join(addr) => join(config, data?, addr.as_deref()).await?,
-        StartMode::Force { detached } => {
-            force_new_cluster(config, data?, preview?, *detached).await?
-        }
-        StartMode::Resume | StartMode::Wait => data?,
-    };
-
-    if mode != StartMode::Resume {
-        // The fence keeps a member of an abandoned epoch out of elections. This manager has just
-        // become a new member, so the stored fence and the probes concern its former identity. Drop
-        // both, or a damaged fence file would still fence a manager that has rejoined.
-        Marker::Fence.clear(dir)?;
+    // The probes concern this manager's former identity, and must not raise the fence again.
+    if startup.clears_fence {
         peers.clear();
     }
 
-    if request == Some(RecoveryRequest::Flag) {
-        mark_force_flag_used(config, is_forced)?;
+    let data = prepare(config, &startup, data?, preview).await?;
+    let mut started = launch(config, data, &peers).await?;
+    started.cold_start = cold_start(config, startup.grace, members);
+    finish(config, &startup, &started).await?;
+    Ok(started)
+}
+
+/// Writes the raft data and the markers for `startup`. Only a forced recovery uses `preview`.
+async fn prepare(
+    config: &ManagerConfig,
+    startup: &Startup,
+    data: OpenData,
+    preview: Result<Preview, ManagerError>,
+) -> Result<OpenData, ManagerError> {
+    let dir = &config.state_dir;
+
+    // The marker comes first, because a forced recovery removes the log's own mark of a restore. If
+    // we crashed between that and the commit of the pause, the next start would otherwise serve the
+    // old state. A marker that is already set keeps its value.
+    match startup.pause {
+        Pause::Set => PendingPause::read(dir)?.unwrap_or_default().write(dir)?,
+        Pause::Clear => Marker::PausePending.clear(dir)?,
+        Pause::Keep => {}
     }
-    if mode != StartMode::Bootstrap {
+
+    let data = match &startup.mode {
+        StartMode::Bootstrap => bootstrap(config, data)?,
+        StartMode::Join(addr) => join(config, data, addr.as_deref()).await?,
+        StartMode::Force { detached } => {
+            force_new_cluster(config, data, preview?, *detached).await?
+        }
+        StartMode::Resume => data,
+    };
+
+    // The fence goes only now that this manager has a new raft ID. If the file stayed and were
+    // damaged, it would fence the new member too.
+    if startup.clears_fence {
+        Marker::Fence.clear(dir)?;
+    }
+    if startup.marks_flag_used {
+        mark_force_flag_used(config, &startup.mode)?;
+    }
+    if startup.mode != StartMode::Bootstrap {
         log_ignored_bootstrap_flags(config);
     }
 
     ballast::reserve(dir.path());
-    let mut started = launch(config, data, &peers).await?;
+    Ok(data)
+}
 
-    // After a power cut or a forced recovery, give the nodes extra time before they count as down.
-    if let (StartMode::Resume, RaftData::Intact(log)) = (&mode, condition) {
-        let found_no_leader = !peers.iter().any(|peer| peer.has_leader(&log));
-        started.cold_start = found_no_leader.then(ColdStart::default);
+/// Returns the dispatcher's form of `grace`. `members` are those from before the start.
+fn cold_start(config: &ManagerConfig, grace: Grace, members: Vec<RaftMember>) -> Option<ColdStart> {
+    match grace {
+        Grace::None => None,
+        Grace::NoLeader => Some(ColdStart::default()),
+        Grace::LostManagers => {
+            let credentials = config.security.current();
+            let node_ids = members.into_iter().map(|member| member.node_id);
+            let lost = node_ids.filter(|id| id != credentials.node_id());
+            Some(ColdStart::after_recovery(lost.collect()))
+        }
     }
-    if is_forced {
-        let credentials = config.security.current();
-        let node_ids = members.into_iter().map(|member| member.node_id);
-        let lost = node_ids.filter(|id| id != credentials.node_id());
-        started.cold_start = Some(ColdStart::after_recovery(lost.collect()));
+}
+
+/// Takes the steps that need a running member, and must be done before anything is served.
+async fn finish(
+    config: &ManagerConfig,
+    startup: &Startup,
+    started: &StartedMember,
+) -> Result<(), ManagerError> {
+    if matches!(startup.mode, StartMode::Force { .. }) {
         await_leadership(&started.member).await?;
     }
 
-    // Commit the pause before anything is served.
-    if let Some(pending) = PendingPause::read(dir)? {
+    if let Some(pending) = PendingPause::read(&config.state_dir)? {
         commit_pending_pause(config, &started.member, &started.store, pending).await?;
-
-        // If this was the only manager, the nodes have no lost managers to dial first. They need no
-        // extra time, so a node that stays silent is down.
-        if let RaftData::Intact(log) = condition
-            && may_be_outdated(&log, request)
-            && log.other_members == 0
-        {
-            started.cold_start = None;
-        }
     }
-    Ok(started)
+    Ok(())
 }
 
 /// Turns a refusal to start into the error for the operator, with its remedy if there is one.
@@ -277,9 +296,9 @@ fn explain_refusal(
 ///
 /// If we crash before writing the marker, the next start repeats the recovery. That is safe: the
 /// new cluster has accepted no writes.
-fn mark_force_flag_used(config: &ManagerConfig, is_forced: bool) -> Result<(), ManagerError> {
+fn mark_force_flag_used(config: &ManagerConfig, mode: &StartMode) -> Result<(), ManagerError> {
     Marker::ForceFlagUsed.set(&config.state_dir, "")?;
-    if !is_forced {
+    if *mode == StartMode::Resume {
         tracing::warn!("--force-new-cluster not used: the cluster has a leader; remove the flag");
     }
     Ok(())
@@ -301,16 +320,6 @@ async fn commit_pending_pause(
 
     Marker::PausePending.clear(&config.state_dir)?;
     Ok(())
-}
-
-/// Returns whether the raft data may be older than the nodes, so that the cluster must be paused.
-///
-/// A group of one cannot have lost its quorum. An operator who starts it with `--force-new-cluster`
-/// has probably put back a copy of the state directory, as is the practice with Docker. The same
-/// request to a running manager causes no pause, because the nodes have been given its state
-/// already.
-fn may_be_outdated(log: &LocalLog, request: Option<RecoveryRequest>) -> bool {
-    log.restored || (request == Some(RecoveryRequest::Flag) && log.other_members == 0)
 }
 
 /// Pauses a cluster that starts from older state, before this manager accepts any call.
@@ -432,15 +441,15 @@ fn describe_data(
     }))
 }
 
-/// Probes the known managers until a start mode can be chosen, and returns the mode with the peers'
+/// Probes the known managers until a start can be chosen, and returns that choice with the peers'
 /// last reports. A forced recovery takes several rounds, since the peers may be in an election.
-async fn choose_mode(
+async fn probe_and_choose(
     config: &ManagerConfig,
     request: Option<RecoveryRequest>,
     data: RaftData,
     members: &[RaftMember],
     pending_join: Option<PendingJoin>,
-) -> Result<(StartMode, Vec<PeerReport>), StartError> {
+) -> Result<(Startup, Vec<PeerReport>), StartError> {
     let rejoin_addr = pending_join.as_ref().and_then(|join| join.addr.as_deref());
     let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
     addrs.extend(members.iter().map(|member| member.addr.clone()));
@@ -473,15 +482,15 @@ async fn choose_mode(
         let facts = StartFacts {
             request,
             data,
-            can_bootstrap: config.can_bootstrap && pending_join.is_none(),
-            rejoin_addr,
+            can_bootstrap: config.can_bootstrap,
+            pending_join: pending_join.as_ref(),
             responses: &responses,
             waited,
             election_timeout: config.election_timeout(),
         };
-        match start_mode::choose(&facts) {
-            Ok(StartMode::Wait) => tokio::time::sleep(PROBE_INTERVAL).await,
-            result => return Ok((result?, responses.peers)),
+        match start_mode::choose(&facts)? {
+            Choice::Start(startup) => return Ok((startup, responses.peers)),
+            Choice::Wait => tokio::time::sleep(PROBE_INTERVAL).await,
         }
     }
 }

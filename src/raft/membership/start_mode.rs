@@ -1,6 +1,15 @@
 //! The choice of how a manager starts, as a pure function of the operator's request, its raft data
 //! and the responses of its peers. `docs/design/membership.md` shows the same rules as a table.
 //!
+//! [`choose`] returns a [`Startup`], which holds everything that differs between starts: the mode,
+//! the pause, the fence, the marker of the flag and the nodes' grace period. `manager::startup`
+//! gathers the facts, and then does what the `Startup` says.
+//!
+//! For example, `--force-new-cluster` on a restored backup first waits for the backup's managers to
+//! respond. If none does, the manager becomes the only member of a new epoch, and pauses the cluster
+//! so that no node is sent the backup's old tasks. If the cluster still runs, the start is refused,
+//! unless the backup runs at a new address as a drill. See [`force`] and [`forced`].
+//!
 //! No start gives up raft data: only `swarm-db rejoin` and a removal from the group do.
 
 use std::collections::BTreeMap;
@@ -9,6 +18,7 @@ use std::time::Duration;
 use super::epoch::Epoch;
 use super::quorum;
 use crate::storage::dir::remedy::Remedy;
+use crate::storage::dir::safety::PendingJoin;
 use crate::storage::log::LogPosition;
 
 /// The time within which a peer notices that it cannot reach its leader, or managers that were
@@ -22,7 +32,8 @@ const RIVAL_TIMEOUTS: u32 = 10;
 /// A request to make this manager the only member of a new epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecoveryRequest {
-    /// `swarmd --force-new-cluster`, which may have been left in a unit file.
+    /// `swarmd --force-new-cluster`, which may have been left in a unit file. A flag that an
+    /// earlier start has marked as used makes no request.
     Flag,
     /// `swarmctl cluster recover` or `docker swarm init --force-new-cluster`.
     Command,
@@ -135,15 +146,61 @@ pub(crate) struct StartFacts<'a> {
     pub data: RaftData,
     /// Whether this node created the cluster and has never had raft data.
     pub can_bootstrap: bool,
-    /// The manager that `swarm-db rejoin --join-addr` named.
-    pub rejoin_addr: Option<&'a str>,
+    /// The join that an earlier start or `swarm-db rejoin` has left unfinished.
+    pub pending_join: Option<&'a PendingJoin>,
     pub responses: &'a Responses,
     /// The time that had passed in this start when the probes were sent.
     pub waited: Duration,
     pub election_timeout: Duration,
 }
 
-/// The way a manager starts.
+/// The result of [`choose`], unless it refuses the start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Choice {
+    Start(Startup),
+    /// Probe again.
+    Wait,
+}
+
+/// Everything that one start does differently from another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Startup {
+    pub mode: StartMode,
+    pub pause: Pause,
+    /// Whether the stored fence is dropped. A fence keeps a member of an abandoned epoch out of
+    /// elections, so it does not concern a manager that starts as a new member.
+    pub clears_fence: bool,
+    /// Whether `--force-new-cluster` is marked as used, so that a flag which was left in a unit
+    /// file does not act at the next start.
+    pub marks_flag_used: bool,
+    pub grace: Grace,
+}
+
+/// The change to the marker of a pending pause. If the marker is set afterwards, the manager pauses
+/// the cluster before it serves: no node gets assignments until the nodes' tasks have been compared
+/// with the stored ones (`docs/design/restore.md`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pause {
+    /// The raft data may be older than the nodes.
+    Set,
+    /// The marker concerns raft data that is gone.
+    Clear,
+    /// A pause that a crash has interrupted, or that an import has asked for, is still made.
+    Keep,
+}
+
+/// The reason for which the nodes get extra time to connect, before they are marked down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Grace {
+    /// The nodes get no extra time.
+    None,
+    /// No peer has a leader, as after a power cut, so the workers may still be booting.
+    NoLeader,
+    /// The workers may still be dialling the managers that a forced recovery has given up.
+    LostManagers,
+}
+
+/// The way in which a manager comes to be a raft member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartMode {
     /// Create a group of one.
@@ -158,8 +215,6 @@ pub(crate) enum StartMode {
         /// restore drill. The new epoch does not fence that cluster.
         detached: bool,
     },
-    /// Probe again.
-    Wait,
 }
 
 /// A contradiction between the request, the raft data and the cluster. Each address is a peer's.
@@ -250,8 +305,8 @@ impl StartError {
     }
 }
 
-/// Chooses the start mode.
-pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
+/// Chooses how the manager starts. A refusal or a wait changes nothing on the disk.
+pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<Choice, StartError> {
     let Responses { peers, opaque, .. } = facts.responses;
 
     // An ordinary start believes only reports from its own epoch. A recovery believes all, because
@@ -268,9 +323,9 @@ pub(crate) fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
         (RaftData::Corrupt, _) => Err(StartError::Corrupt {
             has_peers: !peers.is_empty() || !opaque.is_empty(),
         }),
-        (RaftData::Empty, None) => join(facts),
+        (RaftData::Empty, None) => join(facts).map(without_data),
         (RaftData::Empty, Some(_)) => Err(StartError::NothingToRecover),
-        (RaftData::Intact(log), None) => resume(&log, peers),
+        (RaftData::Intact(log), None) => resume(&log, facts),
         (RaftData::Intact(log), Some(request)) => force(&log, request, facts),
     }
 }
@@ -289,12 +344,13 @@ pub(crate) fn find_node_removal(epoch: Option<u64>, peers: &[PeerReport]) -> Opt
     peers.find(|peer| peer.removal == Removal::Node)
 }
 
+/// Chooses between joining a cluster and creating one, for a manager without raft data.
 fn join(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
-    if let Some(addr) = facts.rejoin_addr {
-        return Ok(StartMode::Join(Some(addr.to_owned())));
-    }
-    if facts.can_bootstrap {
-        return Ok(StartMode::Bootstrap);
+    // A manager that has begun to join never creates a cluster, even if it created the first one.
+    match facts.pending_join {
+        Some(PendingJoin { addr: Some(addr) }) => return Ok(StartMode::Join(Some(addr.clone()))),
+        None if facts.can_bootstrap => return Ok(StartMode::Bootstrap),
+        _ => {}
     }
 
     // During a split brain, the operator must choose the side to join.
@@ -313,7 +369,22 @@ fn join(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     Ok(StartMode::Join(None))
 }
 
-fn resume(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> {
+/// Returns the start of a manager without raft data. Its markers concern data that it has given up.
+fn without_data(mode: StartMode) -> Choice {
+    Choice::Start(Startup {
+        mode,
+        pause: Pause::Clear,
+        clears_fence: true,
+        marks_flag_used: false,
+        grace: Grace::None,
+    })
+}
+
+/// Continues as the member that the log describes, unless that would be unsafe.
+fn resume(log: &LocalLog, facts: &StartFacts<'_>) -> Result<Choice, StartError> {
+    let peers = &facts.responses.peers;
+
+    // Restored data has forgotten the votes and the entries since its backup.
     if log.restored {
         return Err(StartError::Restored);
     }
@@ -325,10 +396,24 @@ fn resume(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError>
     let has_outgrown = |peer: &&PeerReport| {
         peer.epoch.id == log.epoch && peer.has_leader(log) && peer.has_later_log(log)
     };
-    match peers.iter().find(has_outgrown) {
-        Some(peer) if log.other_members == 0 => Err(StartError::LeftBehind(peer.addr.clone())),
-        _ => Ok(StartMode::Resume),
+    if log.other_members == 0
+        && let Some(peer) = peers.iter().find(has_outgrown)
+    {
+        return Err(StartError::LeftBehind(peer.addr.clone()));
     }
+
+    let has_leader = peers.iter().any(|peer| peer.has_leader(log));
+    Ok(Choice::Start(Startup {
+        mode: StartMode::Resume,
+        pause: Pause::Keep,
+        clears_fence: false,
+        marks_flag_used: facts.request == Some(RecoveryRequest::Flag),
+        grace: if has_leader {
+            Grace::None
+        } else {
+            Grace::NoLeader
+        },
+    }))
 }
 
 /// Returns a peer in a successor of `epoch`, preferably one that has a leader.
@@ -343,13 +428,13 @@ fn force(
     log: &LocalLog,
     request: RecoveryRequest,
     facts: &StartFacts<'_>,
-) -> Result<StartMode, StartError> {
+) -> Result<Choice, StartError> {
     let Responses { peers, rivals, .. } = facts.responses;
     let is_early = |timeouts: u32| facts.waited < facts.election_timeout * timeouts;
 
     // A rival that is still opening its data cannot be compared yet.
     if rivals.iter().any(|rival| rival.raft_id == 0) {
-        return Ok(StartMode::Wait);
+        return Ok(Choice::Wait);
     }
 
     // Each rival announces itself before it probes, so at least one of any two sees the other. The
@@ -359,7 +444,7 @@ fn force(
     if let Some(rival) = rivals.iter().max_by_key(|r| rank(r.last, r.raft_id)) {
         let outranks = rank(log.last, log.raft_id) > rank(rival.last, rival.raft_id);
         if outranks && is_early(RIVAL_TIMEOUTS) {
-            return Ok(StartMode::Wait);
+            return Ok(Choice::Wait);
         }
         return Err(StartError::Rival(rival.addr.clone()));
     }
@@ -372,27 +457,27 @@ fn force(
     // Give the peers time to start, or to notice that their leader is gone.
     let is_alone = log.other_members == 0 && peers.is_empty();
     if !is_alone && facts.waited < SETTLE_TIME.min(facts.election_timeout * 2) {
-        return Ok(StartMode::Wait);
+        return Ok(Choice::Wait);
     }
 
     // Refuse if the cluster is alive, in this epoch or in another.
     if let Some(peer) = own_epoch.clone().find(|peer| peer.has_leader(log)) {
         if log.restored {
-            return refuse_or_detach(log, StartError::LeftBehind(peer.addr.clone()));
+            return refuse_or_detach(log, request, StartError::LeftBehind(peer.addr.clone()));
         }
         return match request {
-            RecoveryRequest::Flag => resume(log, peers),
+            RecoveryRequest::Flag => resume(log, facts),
             RecoveryRequest::Command => Err(StartError::ClusterAlive(peer.addr.clone())),
         };
     }
     let other_side = || peers.iter().find(|peer| peer.has_leader(log));
     if let Some(peer) = find_successor(log.epoch, peers).or_else(other_side) {
-        return refuse_or_detach(log, StartError::LeftBehind(peer.addr.clone()));
+        return refuse_or_detach(log, request, StartError::LeftBehind(peer.addr.clone()));
     }
 
     // A running majority may still elect a leader.
     if has_majority && is_early(ELECTION_TIMEOUTS) {
-        return Ok(StartMode::Wait);
+        return Ok(Choice::Wait);
     }
 
     // Refuse if a recovery on a peer would keep more writes.
@@ -401,16 +486,53 @@ fn force(
     }
 
     match find_opaque_obstacle(log, running_members, facts.responses) {
-        Some(obstacle) => refuse_or_detach(log, obstacle),
-        None => Ok(StartMode::Force { detached: false }),
+        Some(obstacle) => refuse_or_detach(log, request, obstacle),
+        None => Ok(forced(log, request, /* detached */ false)),
     }
+}
+
+/// Returns the start of a forced recovery that nothing stands in the way of.
+fn forced(log: &LocalLog, request: RecoveryRequest, detached: bool) -> Choice {
+    let is_flag = request == RecoveryRequest::Flag;
+    let was_sole_member = log.other_members == 0;
+
+    // Data that may be older than the nodes must not be served before it is compared with them.
+    //
+    // A group of one cannot have lost its quorum. An operator who starts it with the flag has
+    // probably put back a copy of the state directory, as is the practice with Docker. The command
+    // causes no pause there, because the running manager has given the nodes its state already.
+    let may_be_outdated = log.restored || (is_flag && was_sole_member);
+
+    // If the paused cluster had only this manager, the nodes have no lost managers to dial first.
+    // They need no extra time, so a node that stays silent is down.
+    let grace = if may_be_outdated && was_sole_member {
+        Grace::None
+    } else {
+        Grace::LostManagers
+    };
+
+    Choice::Start(Startup {
+        mode: StartMode::Force { detached },
+        pause: if may_be_outdated {
+            Pause::Set
+        } else {
+            Pause::Keep
+        },
+        clears_fence: true,
+        marks_flag_used: is_flag,
+        grace,
+    })
 }
 
 /// Refuses a forced recovery because of `obstacle`. The exception is a backup at a new address,
 /// which may run beside its live cluster, as in a restore drill.
-fn refuse_or_detach(log: &LocalLog, obstacle: StartError) -> Result<StartMode, StartError> {
+fn refuse_or_detach(
+    log: &LocalLog,
+    request: RecoveryRequest,
+    obstacle: StartError,
+) -> Result<Choice, StartError> {
     if log.restored && log.new_address {
-        return Ok(StartMode::Force { detached: true });
+        return Ok(forced(log, request, /* detached */ true));
     }
     Err(obstacle)
 }
@@ -438,7 +560,7 @@ mod tests {
         AmbiguousJoin, ClusterAlive, Duplicate, EngineQuorum, LeftBehind, NodeRemoved,
         NothingToRecover, Outdated, PeerDiskFull, PeerLocked, PeerUntrusted, Restored, Rival,
     };
-    use super::StartMode::{Bootstrap, Force, Join, Resume, Wait};
+    use super::StartMode::{Bootstrap, Force, Join, Resume};
     use super::*;
 
     // The epoch, raft ID and last index of the starting manager.
@@ -475,7 +597,7 @@ mod tests {
                 waited: Duration::ZERO,
                 election_timeout: Duration::from_secs(1),
                 can_bootstrap: false,
-                rejoin_addr: None,
+                pending_join: None,
             }
         }
 
@@ -484,10 +606,19 @@ mod tests {
         fn check(&self, responses: Responses, wait: u32, expected: Result<StartMode, StartError>) {
             let mut facts = self.facts(&responses);
             for _ in 0..wait {
-                assert_eq!(choose(&facts), Ok(Wait), "{facts:?}");
+                assert_eq!(choose(&facts), Ok(Choice::Wait), "{facts:?}");
                 facts.waited += facts.election_timeout;
             }
-            assert_eq!(choose(&facts), expected, "{facts:?}");
+            assert_eq!(mode(&facts), expected, "{facts:?}");
+        }
+    }
+
+    /// Returns the mode of a start that must not wait.
+    #[track_caller]
+    fn mode(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
+        match choose(facts)? {
+            Choice::Start(startup) => Ok(startup.mode),
+            Choice::Wait => panic!("still waiting: {facts:?}"),
         }
     }
 
@@ -632,10 +763,13 @@ mod tests {
         let (responses, addr) = (peers([recovered(live()), live()]), addr());
         let mut facts = Start(Empty, PLAIN).facts(&responses);
         facts.can_bootstrap = true;
-        assert_eq!(choose(&facts), Ok(Bootstrap));
+        assert_eq!(mode(&facts), Ok(Bootstrap));
 
-        facts.rejoin_addr = Some(&addr);
-        assert_eq!(choose(&facts), Ok(Join(Some(addr.clone()))));
+        let pending = PendingJoin {
+            addr: Some(addr.clone()),
+        };
+        facts.pending_join = Some(&pending);
+        assert_eq!(mode(&facts), Ok(Join(Some(addr.clone()))));
     }
 
     #[test]
@@ -730,7 +864,10 @@ mod tests {
         start.check(rival(OWN_LAST - 1, OWN_ID + 1), AFTER_RIVAL, refused());
 
         // A rival that is still opening its data reports zeros, and cannot be ranked yet.
-        start.check(rival(0, 0), NEVER, Ok(Wait));
+        let opening = rival(0, 0);
+        let mut facts = start.facts(&opening);
+        facts.waited = facts.election_timeout * NEVER;
+        assert_eq!(choose(&facts), Ok(Choice::Wait));
     }
 
     #[test]

@@ -25,8 +25,8 @@ use crate::raft::membership::conf_change::{Change, ChangeResult};
 use crate::raft::membership::fence::{Fence, FenceRecord};
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::start_mode::{
-    self, LocalLog, PeerReport, RaftData, RecoveryRequest, Responses, StartError, StartFacts,
-    StartMode,
+    self, Choice, LocalLog, PeerReport, RaftData, RecoveryRequest, Responses, StartError,
+    StartFacts, StartMode,
 };
 use crate::raft::node::{Applied, Node};
 use crate::raft::storage::{LogStore as _, LogView};
@@ -34,6 +34,7 @@ use crate::raft::transport::admission::{JoinPlan, plan_join};
 use crate::raft::transport::handshake::{Capabilities, PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
 use crate::storage::dir::quarantine::COPIES_MAX;
+use crate::storage::dir::safety::PendingJoin;
 use crate::storage::{Proposal, Proposer as _};
 
 /// The number of hosts. They are identified by index, and named `m1`, `m2` and so on.
@@ -447,13 +448,13 @@ impl Cluster {
     /// Probes the peers once, and starts the manager or refuses to unless the choice is to wait.
     fn try_start(&mut self, host: usize, request: Option<RecoveryRequest>, steps: u64) -> Result {
         match self.choose_start_mode(host, request, STEP * steps as u32) {
-            Ok(StartMode::Wait) => Ok(()),
-            Ok(mode) => {
-                self.log(host, format!("starting in mode {mode:?}"));
-                if request == Some(RecoveryRequest::Flag) {
+            Ok(Choice::Wait) => Ok(()),
+            Ok(Choice::Start(startup)) => {
+                self.log(host, format!("starting in mode {:?}", startup.mode));
+                if startup.marks_flag_used {
                     self.use_flag(host)?;
                 }
-                self.start_in_mode(host, &mode)
+                self.start_in_mode(host, &startup.mode)
             }
             Err(error) => {
                 self.log(host, format!("start refused: {error:?}"));
@@ -668,9 +669,11 @@ impl Cluster {
         host: usize,
         request: Option<RecoveryRequest>,
         waited: Duration,
-    ) -> std::result::Result<StartMode, StartError> {
+    ) -> std::result::Result<Choice, StartError> {
         let responses = &self.probe_all(host);
-        let rejoin_via = self.hosts[host].rejoin_via;
+        let pending_join = self.hosts[host].rejoin_via.map(|peer| PendingJoin {
+            addr: Some(self.hosts[peer].addr.clone()),
+        });
         let data = &self.hosts[host].disk.lock().data;
         let log = LocalLog {
             epoch: data.epoch.id,
@@ -692,7 +695,7 @@ impl Cluster {
                 RaftData::Intact(log)
             },
             can_bootstrap: self.last_epoch == 0,
-            rejoin_addr: rejoin_via.map(|peer| self.hosts[peer].addr.as_str()),
+            pending_join: pending_join.as_ref(),
             responses,
             waited,
             election_timeout: self.timing(host).election_timeout(),
@@ -706,7 +709,7 @@ impl Cluster {
 
         let disk = self.hosts[host].disk.clone();
         match mode {
-            StartMode::Resume | StartMode::Wait => {}
+            StartMode::Resume => {}
             StartMode::Bootstrap => {
                 let data = &mut disk.lock().data;
                 let (hard_state, entries) = initial_log(&[own_record]);
