@@ -945,4 +945,291 @@ mod tests {
         let successor = peers([recovered(live())]);
         Start(member, FLAG).check(successor, AFTER_PROBES, Err(LeftBehind(addr())));
     }
+
+    /// Returns the mode, the pause and the grace period of a start, once all waiting is over.
+    #[track_caller]
+    fn startup(start: Start, responses: Responses) -> (StartMode, Pause, Grace) {
+        let mut facts = start.facts(&responses);
+        facts.waited = facts.election_timeout * NEVER;
+        match choose(&facts) {
+            Ok(Choice::Start(startup)) => (startup.mode, startup.pause, startup.grace),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn pause_and_grace_follow_from_the_data_and_the_request() {
+        use Grace::{LostManagers, NoLeader};
+        use Pause::{Clear, Keep, Set};
+        let data = |other_members, restored| {
+            Intact(LocalLog {
+                other_members,
+                restored,
+                ..own_log()
+            })
+        };
+        let (member, sole) = (data(2, false), data(0, false));
+        let (backup, sole_backup) = (data(2, true), data(0, true));
+
+        // No peer responds.
+        for (data, request, expected) in [
+            (Empty, PLAIN, (Join(None), Clear, Grace::None)),
+            (member, PLAIN, (Resume, Keep, NoLeader)),
+            (member, FLAG, (FORCED, Keep, LostManagers)),
+            (member, COMMAND, (FORCED, Keep, LostManagers)),
+            (sole, PLAIN, (Resume, Keep, NoLeader)),
+            (sole, FLAG, (FORCED, Set, Grace::None)),
+            (sole, COMMAND, (FORCED, Keep, LostManagers)),
+            (backup, FLAG, (FORCED, Set, LostManagers)),
+            (backup, COMMAND, (FORCED, Set, LostManagers)),
+            (sole_backup, FLAG, (FORCED, Set, Grace::None)),
+            (sole_backup, COMMAND, (FORCED, Set, Grace::None)),
+        ] {
+            let chosen = startup(Start(data, request), peers([]));
+            assert_eq!(chosen, expected, "{data:?}, {request:?}");
+        }
+
+        // The nodes of a cluster that has a leader are connected already.
+        for request in [PLAIN, FLAG] {
+            let chosen = startup(Start(member, request), peers([live()]));
+            assert_eq!(chosen, (Resume, Keep, Grace::None));
+        }
+    }
+
+    /// The promises of a start, checked for every combination of its facts.
+    mod every_combination {
+        use std::collections::HashSet;
+        use std::mem::discriminant;
+
+        use super::*;
+
+        fn all_data() -> Vec<RaftData> {
+            let mut all = vec![Empty, Corrupt];
+            for other_members in [0, 1, 2] {
+                for restored in [false, true] {
+                    for new_address in [false, true] {
+                        all.push(Intact(LocalLog {
+                            other_members,
+                            restored,
+                            new_address,
+                            ..own_log()
+                        }));
+                    }
+                }
+            }
+            all
+        }
+
+        /// Returns every report that a start can tell from the others.
+        fn all_reports() -> Vec<PeerReport> {
+            let mut all = Vec::new();
+            for peer in [idle(), live(), stale()] {
+                all.extend([peer.clone(), recovered(peer.clone()), foreign(peer)]);
+            }
+
+            // Each of these variations doubles the list.
+            let variations: [fn(PeerReport) -> PeerReport; 3] = [
+                ahead,
+                |peer| PeerReport {
+                    raft_id: OWN_ID,
+                    ..peer
+                },
+                |peer| PeerReport {
+                    removal: Removal::Node,
+                    ..peer
+                },
+            ];
+            for vary in variations {
+                all.extend(all.clone().into_iter().map(vary));
+            }
+            all
+        }
+
+        /// Returns the responses of up to two peers, a manager with an unknown log, and a rival.
+        /// The second peer only makes a majority, or the other side of a split brain.
+        fn all_responses() -> Vec<Responses> {
+            use OpaquePeer::{DiskFull, Engine, Locked, Untrusted};
+
+            let mut groups = vec![Vec::new()];
+            for first in all_reports() {
+                groups.push(vec![first.clone()]);
+                groups.extend([idle(), live()].map(|second| vec![first.clone(), second]));
+            }
+            let mut unknown_logs = vec![peers([])];
+            unknown_logs.extend([Engine, Locked, DiskFull, Untrusted].map(opaque));
+            let (opening, behind, in_front) = (rival(0, 0), rival(1, 2), rival(OWN_LAST + 1, 2));
+            let rivals = [peers([]), opening, behind, in_front];
+
+            let mut all = Vec::new();
+            for group in &groups {
+                for unknown_log in &unknown_logs {
+                    all.extend(rivals.iter().map(|rival| Responses {
+                        peers: group.clone(),
+                        opaque: unknown_log.opaque.clone(),
+                        rivals: rival.rivals.clone(),
+                    }));
+                }
+            }
+            all
+        }
+
+        fn for_each_combination(mut check: impl FnMut(&StartFacts<'_>)) {
+            let joins = [None, Some(addr())].map(|addr| PendingJoin { addr });
+            let all_responses = all_responses();
+            let mut check_each_round = |start: &Start, can_bootstrap, pending_join| {
+                for responses in &all_responses {
+                    let mut facts = start.facts(responses);
+                    (facts.can_bootstrap, facts.pending_join) = (can_bootstrap, pending_join);
+                    for wait in [AT_ONCE, AFTER_PROBES, AFTER_ELECTION, AFTER_RIVAL] {
+                        facts.waited = facts.election_timeout * wait;
+                        check(&facts);
+                    }
+                }
+            };
+
+            for data in all_data() {
+                for request in [PLAIN, FLAG, COMMAND] {
+                    for can_bootstrap in [false, true] {
+                        for pending_join in [None, Some(&joins[0]), Some(&joins[1])] {
+                            check_each_round(&Start(data, request), can_bootstrap, pending_join);
+                        }
+                    }
+                }
+            }
+        }
+
+        /// Asserts that the conclusion holds if the premise does.
+        macro_rules! promise {
+            ($facts:expr, if $premise:expr => $conclusion:expr) => {
+                let is_kept = if $premise { $conclusion } else { true };
+                assert!(is_kept, "{:#?} leads to {:?}", $facts, choose($facts));
+            };
+        }
+
+        /// Checks what is promised about the data and the markers.
+        fn check_start(facts: &StartFacts<'_>, startup: &Startup) {
+            let Startup { mode, pause, .. } = startup;
+            let is_forced = matches!(mode, Force { .. });
+            let is_new_member = matches!(mode, Bootstrap | Join(_));
+            let (is_restored, is_sole_member) = match facts.data {
+                Intact(log) => (log.restored, log.other_members == 0),
+                Empty | Corrupt => (false, false),
+            };
+
+            // No start uses corrupt data, replaces intact data, or forces a recovery unasked.
+            assert_ne!(facts.data, Corrupt);
+            assert_eq!(is_new_member, facts.data == Empty, "{facts:#?}");
+            promise!(facts, if facts.request == PLAIN => !is_forced);
+            promise!(facts, if facts.request == COMMAND => is_forced);
+
+            // A manager that has begun to join never creates a cluster.
+            let may_create = facts.can_bootstrap && facts.pending_join.is_none();
+            promise!(facts, if *mode == Bootstrap => may_create && facts.request == PLAIN);
+
+            // Restored or salvaged data starts only forced and paused, and a group of one that the
+            // flag forces is paused too. Nothing else is, so not a survivor with the current state.
+            let is_put_back = is_forced && is_sole_member && facts.request == FLAG;
+            promise!(facts, if is_restored => is_forced);
+            assert_eq!(
+                *pause == Pause::Set,
+                is_restored || is_put_back,
+                "{facts:#?}"
+            );
+
+            // Only empty data drops a pending pause.
+            assert_eq!(*pause == Pause::Clear, facts.data == Empty, "{facts:#?}");
+
+            // A member that resumes keeps its fence, and every new member is rid of it.
+            assert_eq!(startup.clears_fence, *mode != Resume, "{facts:#?}");
+
+            // The flag is used up whether it has acted or has found a leader.
+            assert_eq!(startup.marks_flag_used, facts.request == FLAG, "{facts:#?}");
+
+            // Only a forced recovery has lost managers.
+            promise!(facts, if startup.grace == Grace::LostManagers => is_forced);
+            promise!(facts, if startup.grace == Grace::NoLeader => *mode == Resume);
+        }
+
+        /// Checks what is promised about the other managers, for a start with intact data.
+        fn check_peers(facts: &StartFacts<'_>, log: &LocalLog, mode: &StartMode) {
+            let Responses {
+                peers,
+                opaque,
+                rivals,
+            } = facts.responses;
+            let any_member = |test: &dyn Fn(&PeerReport) -> bool| {
+                peers
+                    .iter()
+                    .any(|peer| peer.epoch.id == OWN_EPOCH && test(peer))
+            };
+
+            // A raft ID never runs twice, and the flag resumes only beside a leader of its epoch.
+            if *mode == Resume {
+                assert!(
+                    peers.iter().all(|peer| peer.raft_id != OWN_ID),
+                    "{facts:#?}"
+                );
+                promise!(facts, if facts.request == FLAG => any_member(&|it| it.has_leader(log)));
+                return;
+            }
+
+            // Of managers that are forced at once and reach each other, at most one proceeds.
+            assert!(rivals.is_empty(), "{facts:#?}");
+
+            // Only a backup at a new address runs beside its cluster.
+            if *mode == DETACHED {
+                assert!(log.restored && log.new_address, "{facts:#?}");
+                return;
+            }
+
+            // Any other recovery gives up no leader, no successor and no later write.
+            for peer in peers {
+                assert!(!peer.has_leader(log), "{facts:#?}");
+                assert!(!peer.epoch.succeeds(OWN_EPOCH), "{facts:#?}");
+            }
+            assert!(
+                !any_member(&|peer| peer.last.index > OWN_LAST),
+                "{facts:#?}"
+            );
+            assert!(
+                opaque.values().all(|it| *it == OpaquePeer::Engine),
+                "{facts:#?}"
+            );
+
+            // It revives no removed node, and takes no member for lost without waiting.
+            let is_removed = peers.iter().any(|peer| peer.removal == Removal::Node);
+            promise!(facts, if is_removed => peers.iter().any(|peer| peer.leader.is_some()));
+            promise!(facts, if log.other_members > 0 => facts.waited > Duration::ZERO);
+        }
+
+        /// Checks that only a recovery waits, and without limit only for a rival that opens its data.
+        fn check_wait(facts: &StartFacts<'_>) {
+            let is_overdue = facts.waited >= facts.election_timeout * AFTER_RIVAL;
+            let is_rival_opening = facts.responses.rivals.iter().any(|it| it.raft_id == 0);
+            assert_ne!(facts.request, PLAIN, "{facts:#?}");
+            promise!(facts, if is_overdue => is_rival_opening);
+        }
+
+        #[test]
+        fn keeps_the_promises_of_a_start() {
+            let mut modes = HashSet::new();
+            let mut refusals = HashSet::new();
+            for_each_combination(|facts| match choose(facts) {
+                Ok(Choice::Start(startup)) => {
+                    check_start(facts, &startup);
+                    if let Intact(log) = &facts.data {
+                        check_peers(facts, log, &startup.mode);
+                    }
+                    modes.insert((discriminant(&startup.mode), startup.mode == DETACHED));
+                }
+                Ok(Choice::Wait) => check_wait(facts),
+                Err(refusal) => {
+                    refusals.insert(discriminant(&refusal));
+                }
+            });
+
+            // The combinations reach every mode, a drill and every kind of refusal.
+            assert_eq!((modes.len(), refusals.len()), (5, 14));
+        }
+    }
 }
