@@ -210,6 +210,13 @@ async fn prepare(
 ) -> Result<OpenData, ManagerError> {
     let dir = &config.state_dir;
 
+    // Refuse damaged or incomplete data before the first write. A pending pause would outlive the
+    // refusal, and act at the next ordinary start.
+    let preview = match (&startup.mode, preview) {
+        (StartMode::Force { .. }, Err(error)) => return Err(error),
+        (_, preview) => preview,
+    };
+
     // The marker comes first, because a forced recovery removes the log's own mark of a restore. If
     // we crashed between that and the commit of the pause, the next start would otherwise serve the
     // old state. A marker that is already set keeps its value.

@@ -195,6 +195,23 @@ async fn log_that_ends_before_the_admission_has_no_preview() {
     assert!(error.contains("had not caught up"), "{error}");
 }
 
+/// The first manager of a cluster rejoins, and has so far received only the entry that added its
+/// former self. That log looks like a group of one, which the flag would pause.
+#[test]
+fn refused_recovery_leaves_no_marker() {
+    in_own_process(async {
+        let host = Host::new().await;
+        let (hard_state, entries) = initial_log(&[host.member(PEER_ID)]);
+        host.write_log(&hard_state, &entries);
+
+        let error = refusal(&host, RecoveryRequest::Flag).await.to_string();
+        assert!(error.contains("had not caught up"), "{error}");
+        for marker in [Marker::PausePending, Marker::ForceFlagUsed] {
+            assert!(!marker.is_set(&host.dir).unwrap(), "{marker:?}");
+        }
+    });
+}
+
 fn read_preview(host: &Host) -> Result<Preview, ManagerError> {
     Preview::read(&host.dir, &host.security.key_file().data_keys().unwrap())
 }
