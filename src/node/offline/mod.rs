@@ -6,12 +6,13 @@
 
 pub mod backup;
 pub mod node_files;
+mod source;
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 
 use super::{addresses, preflight};
 use crate::agent::remotes;
@@ -22,7 +23,7 @@ use crate::identity::{CaPassphrases, Clock, NodeKey, UnlockKey};
 use crate::manager::offline_renewal::renew_certificate;
 use crate::manager::recovery::{Preview, last_write};
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
-use crate::raft::{is_incomplete, replay_until};
+use crate::raft::replay_until;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::{children, remove_directory};
 use crate::storage::dir::quarantine::{self, Scope};
@@ -31,8 +32,9 @@ use crate::storage::dir::safety::{Marker, PendingJoin};
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, WatermarkFile};
-use crate::storage::recovery::salvage::{self, Report};
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
+use crate::storage::recovery::salvage::{self, Report, SalvageError};
+use crate::storage::recovery::{RaftStoreOptions, holds_no_entry};
+use source::Source;
 
 /// The directory in `quarantine/` in which salvaged data is built.
 const STAGING_DIR: &str = ".salvaging";
@@ -93,9 +95,16 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
         Remedy::Salvage.advice(dir.path())
     );
 
-    // The empty log of a join that never received an entry must not displace a quarantined copy.
-    let watermark = WatermarkFile::read(&dir.raft_watermark());
-    if Marker::JoinPending.is_set(&dir)? && watermark.is_ok_and(|mark| mark.last.index == 0) {
+    // Stores that never received an entry must not displace a quarantined copy. Those of a refused
+    // start have no watermark, so they can be told from damaged ones only if the node is not locked.
+    let is_empty = match WatermarkFile::read(&dir.raft_watermark()) {
+        Ok(watermark) => watermark.last.index == 0,
+        Err(_) => {
+            dir.has_raft_data()
+                && data_keys(&dir, &[]).is_ok_and(|ring| holds_no_entry(&dir, &ring))
+        }
+    };
+    if Marker::JoinPending.is_set(&dir)? && is_empty {
         quarantine::erase_raft_data(&dir)?;
     }
 
@@ -119,7 +128,8 @@ pub struct Salvage {
 }
 
 /// Replaces a node's raft data with what is readable of it, as if restored from a backup. A node
-/// that has given up its data, or has not caught up since, uses its newest quarantined copy.
+/// that has given up its data, or has not caught up since, uses its newest quarantined copy. The
+/// module `source` has the rules.
 pub fn salvage(
     path: &Path,
     keys: &[UnlockKey],
@@ -127,10 +137,15 @@ pub fn salvage(
 ) -> anyhow::Result<Salvage> {
     reject_links(path)?;
     let (dir, own) = open(path)?;
-    let mut copy = None;
-    if !has_whole_history(&dir, keys)? {
-        copy = Some(newest_copy(&dir, own.as_ref(), keys)?);
-    } else if own.is_some_and(|own| own.role == Some(Role::Manager)) && is_intact(&dir, keys) {
+    let source = source::choose(&dir, own.as_ref(), keys)?;
+    let copy = match &source {
+        Source::InPlace => None,
+        Source::Quarantined(copy) => Some(copy),
+    };
+    let is_manager = own
+        .as_ref()
+        .is_some_and(|own| own.role == Some(Role::Manager));
+    if copy.is_none() && is_manager && is_intact(&dir, keys) {
         bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
     }
 
@@ -138,28 +153,32 @@ pub fn salvage(
     let staging = dir.quarantine().join(STAGING_DIR);
     let remove_staging = || remove_directory(&staging).context("cannot remove partial data");
     remove_staging()?;
-    let result =
-        rebuild(copy.as_ref().unwrap_or(&dir), &staging, keys, passphrases).and_then(|report| {
-            let salvaged = StateDir::open(&staging)?;
-            verify(&salvaged, keys)?;
-            let preview = preview(&salvaged, keys)?;
+    let result = rebuild(copy.unwrap_or(&dir), &staging, keys, passphrases).and_then(|report| {
+        let salvaged = StateDir::open(&staging)?;
+        verify(&salvaged, keys)?;
+        let preview = preview(&salvaged, keys)?;
 
-            // The salvaged data needs a forced recovery, even if that flag has been used before.
-            Marker::ForceFlagUsed.clear(&dir)?;
-            let replaced = quarantine::replace(&dir, &salvaged)?;
-            let original = copy
-                .as_ref()
-                .map(|copy| copy.path().to_owned())
-                .or(replaced);
-            Ok(Salvage {
-                original: original.unwrap_or_default(),
-                report,
-                preview,
-            })
-        });
+        // The salvaged data needs a forced recovery, even if that flag has been used before.
+        Marker::ForceFlagUsed.clear(&dir)?;
+        let replaced = quarantine::replace(&dir, &salvaged)?;
+        let original = copy.map(|copy| copy.path().to_owned()).or(replaced);
+        Ok(Salvage {
+            original: original.unwrap_or_default(),
+            report,
+            preview,
+        })
+    });
 
     remove_staging()?;
-    result
+
+    // Name the older data only if this data is beyond repair, and not if the disk is merely full.
+    result.map_err(|error| {
+        if !matches!(error.downcast_ref(), Some(SalvageError::Unusable(_))) {
+            return error;
+        }
+        let alternatives = source::describe_alternatives(&dir, own.as_ref(), keys, &source);
+        anyhow!("{error}{alternatives}")
+    })
 }
 
 /// Fails if `root` contains a symbolic link or a special file. A salvage reads, moves and overwrites
@@ -242,44 +261,6 @@ fn open(path: &Path) -> anyhow::Result<(StateDir, Option<Subject>)> {
     let dir = StateDir::open_existing(path)?;
     quarantine::resume(&dir)?;
     Ok((dir, read_subject(path)))
-}
-
-/// Returns whether `dir` has raft data, corrupt or not, that is more than the start of a join.
-fn has_whole_history(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<bool> {
-    if !dir.has_raft_data() {
-        return Ok(false);
-    }
-
-    let ring = data_keys(dir, keys)?;
-    let options = RaftStoreOptions::default();
-    // A corrupt log may open as a shorter one.
-    if !ReadOnlyStores::open(dir, &ring, &options).is_ok_and(|stores| stores.status.is_ok()) {
-        return Ok(true);
-    }
-    let inspection = Inspection::open(dir.view(), &ring, &options);
-    Ok(!inspection.is_ok_and(|inspection| is_incomplete(&inspection)))
-}
-
-/// Returns the newest quarantined copy that this node made of its cluster's history.
-fn newest_copy(
-    dir: &StateDir,
-    own: Option<&Subject>,
-    keys: &[UnlockKey],
-) -> anyhow::Result<StateDir> {
-    for path in quarantine::list(&dir.quarantine())? {
-        let node = read_subject(&path).map(|subject| subject.node_id);
-        let copy = StateDir::open_shared(&path)?;
-        if own.is_none_or(|own| node.as_ref() == Some(&own.node_id))
-            && has_whole_history(&copy, keys)?
-        {
-            return Ok(copy);
-        }
-    }
-    bail!(
-        "{} holds no complete raft data, in place or quarantined; use another manager, or restore \
-         a backup with `swarm-db restore`",
-        dir.path().display()
-    )
 }
 
 /// Builds a manager's state directory at `staging` from `source`, and returns the losses.

@@ -74,7 +74,7 @@ impl Finder {
 }
 
 /// Returns all directories in which this node may have written backups. Reads only `dir`.
-fn directories(dir: &StateDir, configured: Option<PathBuf>) -> BTreeSet<PathBuf> {
+pub(crate) fn directories(dir: &StateDir, configured: Option<PathBuf>) -> BTreeSet<PathBuf> {
     let mut directories = BTreeSet::from_iter(configured);
     // Version 0.2.0 did not remember where it wrote backups.
     directories.extend(

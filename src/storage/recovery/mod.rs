@@ -6,6 +6,7 @@
 //! reported with the file and index; it never causes a panic. [`salvage`] rebuilds what is left.
 
 pub(super) mod damaged;
+mod empty;
 mod read_only;
 pub(crate) mod salvage;
 #[cfg(test)]
@@ -34,6 +35,7 @@ use super::snapshot::{self, SnapshotError};
 use crate::storage::failure::FailureKind;
 use validate::{DiskState, RecoveryAction, check_database_reaches_log, validate};
 
+pub(crate) use empty::holds_no_entry;
 pub(crate) use read_only::ReadOnlyStores;
 pub(crate) use read_only::missing_log_reason;
 pub(crate) use validate::ValidationError;

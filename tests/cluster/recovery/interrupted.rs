@@ -1,26 +1,33 @@
-//! `swarm-db rejoin` and `swarm-db salvage`, killed after each change to a directory.
+//! `swarm-db rejoin` and `swarm-db salvage`, killed after each change to a directory, and the data
+//! that a salvage chooses afterwards.
 
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::Command;
+use std::process::{Command, Output};
 
 use crate::harness::members::{
-    clone_node, create_config, kill_together, raft_ids, start_managers, wait_acknowledged,
-    wait_converged,
+    clone_node, create_config, kill_together, raft_ids, rejoin, salvage, start_managers,
+    wait_acknowledged, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{assert_contains, output_text, short_or_full, stdout};
-use crate::recovery::mistakes::{FORCE, quarantined_copies, set_flags, swarm_db, wait_config};
+use crate::harness::{assert_contains, failure_stderr, output_text, short_or_full, stdout};
+use crate::recovery::mistakes::{
+    FORCE, back_up, quarantined_copies, set_flags, swarm_db, wait_config,
+};
 
-/// Runs `command` on the node, and kills it before its `step`-th sync of a directory. Returns false
-/// if the command finished first.
-fn is_killed(command: &str, node: &Swarmd, step: usize) -> bool {
+/// Runs `command` on the node, and kills it before its `step`-th sync of a directory.
+fn run_killed(command: &str, node: &Swarmd, step: usize) -> Output {
     let mut swarm_db = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     swarm_db.env("SWARM_TEST_KILL_AT", format!("dir::sync:{step}"));
-    let output = swarm_db
+    swarm_db
         .arg(command)
         .arg(node.state_dir())
         .output()
-        .unwrap();
+        .unwrap()
+}
+
+/// Like [`run_killed`], but returns false if the command succeeded first.
+fn is_killed(command: &str, node: &Swarmd, step: usize) -> bool {
+    let output = run_killed(command, node, step);
     let is_killed = output.status.signal().is_some();
     assert!(
         is_killed || output.status.success(),
@@ -78,8 +85,106 @@ async fn killed_rejoin_keeps_one_whole_copy() {
     assert_eq!(copies_with_the_write(&nodes[2]), 1);
 }
 
+/// Returns a manager that has given up its data, has lost the other two, and was then refused a
+/// forced recovery. That start has left empty stores.
+async fn refused_after_rejoin() -> Swarmd {
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "acknowledged").await;
+    wait_acknowledged(&nodes);
+    wait_config(&nodes[2], "acknowledged");
+    kill_together(&mut nodes);
+
+    let mut node = nodes.remove(2);
+    rejoin(&node, None);
+    set_flags(&mut node, &[FORCE]);
+    assert_contains(&node.start_expecting_failure(), "swarm-db salvage");
+    assert!(node.state_dir().join("raft/FORMAT").exists());
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stores_of_a_refused_start_neither_hide_nor_displace_the_quarantined_copy() {
+    let mut node = refused_after_rejoin().await;
+    for _ in 0..3 {
+        rejoin(&node, None);
+        assert_contains(&node.start_expecting_failure(), "swarm-db salvage");
+    }
+    assert_eq!(quarantined_copies(&node).len(), 1);
+
+    assert_contains(&salvage(&node), "Nothing is known to be lost");
+    node.start_and_wait_for_socket();
+    wait_config(&node, "acknowledged");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_data_in_place_comes_before_a_quarantined_copy() {
+    let mut node = refused_after_rejoin().await;
+    let copy = quarantined_copies(&node).remove(0);
+    salvage(&node);
+    node.start_and_wait_for_socket();
+    wait_config(&node, "acknowledged");
+    create_config(&node, "later").await;
+    let backup = back_up(&node);
+    node.stop();
+
+    // The log and the database are used even without the files that mark raft data.
+    let mut damaged = clone_node(&node);
+    for name in ["raft/FORMAT", "raft/MARK"] {
+        std::fs::remove_file(damaged.state_dir().join(name)).unwrap();
+    }
+    salvage(&damaged);
+    set_flags(&mut damaged, &[FORCE]);
+    damaged.start_and_wait_for_socket();
+    wait_config(&damaged, "later");
+    drop(damaged);
+
+    // Nothing is left but the watermark. Only the operator may give up the later writes.
+    let raft = node.state_dir().join("raft");
+    for name in ["log", "db"] {
+        std::fs::remove_dir_all(raft.join(name)).unwrap();
+    }
+    let refusal = failure_stderr(&swarm_db("salvage", &[&node.state_dir()]));
+    assert_contains(&refusal, "the cluster's keys are lost");
+    assert_contains(&refusal, &backup.parent().unwrap().display().to_string());
+    assert_contains(&refusal, &format!("{}, last written about", copy.display()));
+    assert_contains(&refusal, &format!("move {} out of", raft.display()));
+    let aside = node.dir.path().join("aside");
+    std::fs::rename(&raft, aside).unwrap();
+
+    // Nor is a copy passed over because its certificate cannot be read.
+    let certificate = copy.join("certificates/swarm-node.crt");
+    let content = std::fs::read(&certificate).unwrap();
+    std::fs::write(&certificate, "damaged").unwrap();
+    let refusal = failure_stderr(&swarm_db("salvage", &[&node.state_dir()]));
+    assert_contains(&refusal, "cannot read the quarantined copy");
+    std::fs::write(&certificate, content).unwrap();
+
+    assert_contains(&salvage(&node), &format!("kept in {}", copy.display()));
+}
+
 mod counted {
     use super::*;
+
+    /// Each attempt moves the empty stores, or the remains of the previous one, into a newer copy.
+    #[tokio::test(flavor = "multi_thread")]
+    #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+    async fn killed_salvage_of_a_quarantined_copy_can_be_repeated() {
+        let original = refused_after_rejoin().await;
+        for step in (1..).step_by(short_or_full(4, 1)) {
+            let mut node = clone_node(&original);
+            if !is_killed("salvage", &node, step) {
+                assert!(step > 20, "{step} steps");
+                break;
+            }
+
+            // The first repetition is killed too, unless nothing was left to do.
+            run_killed("salvage", &node, step);
+            repeat("salvage", &node, "nothing to salvage");
+            set_flags(&mut node, &[FORCE]);
+            node.start_and_wait_for_socket();
+            wait_config(&node, "acknowledged");
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]

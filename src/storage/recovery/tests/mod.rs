@@ -238,6 +238,62 @@ fn interrupted_first_start_is_repeated() {
     check_log(&stores, 1);
 }
 
+/// Removes the entries `names` from `raft/` in a copy of `path`, and looks for entries in the rest.
+fn is_empty_without(path: &Path, names: &[&str], ring: &DekRing) -> bool {
+    let copy = TempDir::new().unwrap();
+    copy_dir(path, copy.path());
+    for name in names {
+        let path = copy.path().join("raft").join(name);
+        let removed = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        removed.unwrap();
+    }
+    holds_no_entry(&StateDir::open(copy.path()).unwrap(), ring)
+}
+
+#[test]
+fn stores_of_a_refused_or_interrupted_start_hold_no_entry() {
+    let temp = TempDir::new().unwrap();
+    drop(open(temp.path(), &options()).unwrap());
+    for missing in [&[][..], &["db/ACTIVE"], &["db"], &["db", "log"]] {
+        assert!(
+            is_empty_without(temp.path(), missing, &ring()),
+            "{missing:?}"
+        );
+    }
+
+    // With another key, nothing can be told about the database.
+    let other_key = DekRing::single(Dek::generate().unwrap());
+    assert!(!is_empty_without(temp.path(), &[], &other_key));
+
+    // A joiner has an identity before it has an entry.
+    drop(create_member(temp.path(), 0));
+    assert!(is_empty_without(temp.path(), &[], &ring()));
+}
+
+#[test]
+fn any_part_that_has_had_an_entry_keeps_the_stores_from_counting_as_empty() {
+    let temp = TempDir::new().unwrap();
+    let mut stores = create_member(temp.path(), 3);
+    stores.db.flush().unwrap();
+    stores.log.close().unwrap();
+    drop(stores);
+
+    for missing in [
+        &[][..],
+        &["db", "log"],
+        &["db", "MARK"],
+        &["db", "MARK", "FORMAT"],
+        &["log", "MARK"],
+        &["log", "MARK", "db/ACTIVE"],
+        &["log", "MARK", "db/1/CURRENT"],
+    ] {
+        assert!(
+            !is_empty_without(temp.path(), missing, &ring()),
+            "{missing:?}"
+        );
+    }
+}
+
 /// Dropping a torn write is safe, because it was never acknowledged.
 #[test]
 fn torn_last_write_is_dropped() {
