@@ -773,8 +773,8 @@ impl Daemon {
     ) -> anyhow::Result<Phase> {
         // Docker clients know a paired host by its Engine's node ID.
         let credentials = node.security().current();
-        let engine_id = self.pairing.as_ref().and(launch.settings.engine_id.clone());
-        let id = engine_id.unwrap_or_else(|| credentials.node_id().to_owned());
+        let engine_id = self.pairing.as_ref().and(launch.settings.pair.node_id());
+        let id = engine_id.unwrap_or(credentials.node_id()).to_owned();
         self.status.send_modify(|status| status.id = id);
 
         let status_task = StatusTask {

@@ -39,7 +39,7 @@ impl Adopted {
             .collect();
 
         // A pair is stored as two nodes.
-        let is_paired = Settings::load(&StateDir::open(dir)?)?.engine_id.is_some();
+        let is_paired = Settings::load(&StateDir::open(dir)?)?.pair.paired.is_some();
         let own_nodes = if is_paired { 2 } else { 1 };
 
         let mut text = self.advice_for_host();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+use super::pairing::PairRecord;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
 use crate::storage::dir::remedy::Remedy;
@@ -34,18 +35,9 @@ pub(crate) struct Settings {
     pub data_path_addr: Option<String>,
     /// The manager to dial until the agent has saved a list of managers.
     pub join_addr: Option<String>,
-    /// The node ID of the Docker Engine that is paired with this node; see `pairing`.
-    pub engine_id: Option<String>,
-    /// The ID of that Engine's installation, which outlives its swarm state.
-    pub engine_daemon_id: String,
-    /// The data root of that Engine, for `swarm-db renew-certs`.
-    pub engine_data_root: Option<PathBuf>,
-    /// Whether that data root has the mark of `engine_id`; see `docker_api::proxy::data_root`.
-    /// Versions before 0.8 made no mark.
-    pub is_data_root_marked: bool,
-    /// Set from just before the Engine joins until the pair is recorded. The Engine joins with
-    /// availability `pause`; after a crash, this tells that apart from a pause by an operator.
-    pub engine_joining: bool,
+    /// The Docker Engine that is paired with this node.
+    #[serde(flatten)]
+    pub pair: PairRecord,
     /// This node's availability (the protobuf enum value) before pairing or a migration drained it.
     /// The Engine inherits it.
     pub initial_availability: Option<i32>,
@@ -142,13 +134,13 @@ pub fn check_settings(dir: &StateDir) -> anyhow::Result<()> {
 /// default. Versions before 0.4 did not record it.
 pub fn engine_data_root(dir: &Path) -> PathBuf {
     let dir = StateDir::open_existing(dir).ok();
-    let recorded = dir.and_then(|dir| Settings::load(&dir).ok()?.engine_data_root);
+    let recorded = dir.and_then(|dir| Settings::load(&dir).ok()?.pair.data_root);
     recorded.unwrap_or_else(|| "/var/lib/docker".into())
 }
 
 /// Returns the way to start the backup that was restored to `dir`.
 pub fn start_remedy(dir: &Path) -> anyhow::Result<Remedy<'static>> {
-    Ok(match Settings::load(&StateDir::open(dir)?)?.engine_id {
+    Ok(match Settings::load(&StateDir::open(dir)?)?.pair.paired {
         Some(_) => Remedy::StartRestoredPair,
         None => Remedy::StartRestored,
     })

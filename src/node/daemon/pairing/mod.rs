@@ -7,10 +7,11 @@
 //!
 //! After a restore, the Engine instead joins as the node that the backup has for this host.
 //!
-//! An Engine that was paired and is now inactive joins again only if it still has its
-//! [data root](DataRoot). Suppose that a server boots without Docker's disk. If the Engine joined as
-//! a new node, a database could start there on an empty volume and take writes. So the pairing
-//! fails instead, and the node stays down until the disk is back.
+//! [`decision`] says whether the Engine joins, leaves or is refused, and why. This module gathers
+//! the facts for that, acts on the result, and saves it in a [`PairRecord`].
+
+mod decision;
+mod record;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -35,7 +36,7 @@ use crate::api::admin::admin_client::AdminClient;
 use crate::api::admin::nodes_client::NodesClient;
 use crate::api::admin::{
     ForgetVolumeRequest, MissingDataRoot, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
-    StatusRequest, StatusResponse,
+    StatusRequest,
 };
 use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
@@ -60,6 +61,12 @@ use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::external;
+use decision::{
+    DataRootFacts, Decision, EngineFacts, EngineState, Fact, LeaderFacts, ManagerStatus, Question,
+    Refusal,
+};
+pub(crate) use record::PairRecord;
+use record::Paired;
 
 /// The stream of the Engine's events with the type `volume` and the action `destroy`.
 const VOLUME_REMOVALS_URI: &str =
@@ -183,50 +190,99 @@ impl SwarmInfo {
         self.data_root.path().join("swarm")
     }
 
-    /// Returns whether this is the Engine of the last pairing, on the same data root. It may have
-    /// lost its swarm state. Without a mark, only the daemon ID can be compared.
-    async fn has_paired_data(&self, settings: &Settings) -> anyhow::Result<bool> {
-        if settings.engine_daemon_id != self.daemon_id {
-            return Ok(false);
-        }
-        if !settings.is_data_root_marked {
-            return Ok(true);
-        }
+    /// Returns the facts that `/info` gives. `manager_ip` is the address that `swarmd` advertises.
+    fn facts(&self, config: &NodeConfig, manager_ip: IpAddr) -> EngineFacts {
+        let state = match self.local_node_state.as_str() {
+            "inactive" => EngineState::Inactive,
+            "locked" => EngineState::Locked,
+            _ if self.control_available => EngineState::Manager,
+            _ => EngineState::Worker {
+                node_id: self.node_id.clone(),
+            },
+        };
 
-        let node_id = settings.engine_id.as_deref().unwrap_or_default();
+        // A migrated Engine may rightly use another interface than its manager.
+        let has_foreign_address = self
+            .other_address(manager_ip)
+            .is_some_and(|ip| !addresses::is_local(ip) || !addresses::is_local(manager_ip));
+
+        EngineFacts {
+            state,
+            daemon_id: self.daemon_id.clone(),
+            has_foreign_address,
+            may_be_manager: config.allow_engine_managers,
+            has_task_containers: Fact::Unasked,
+            data_root: Fact::Unasked,
+        }
+    }
+
+    async fn read_data_root(&self, record: &PairRecord) -> DataRootFacts {
+        let has_swarm_state = self.data_root.has_swarm_state().await;
+        let node_id = record.node_id().unwrap_or_default();
         let has_mark = self.data_root.has_mark(node_id).await;
-        has_mark.with_context(|| format!("cannot read {}", self.data_root.path().display()))
+        DataRootFacts {
+            has_swarm_state: has_swarm_state.map_err(|error| error.to_string()),
+            has_mark: has_mark.map_err(|error| error.to_string()),
+        }
+    }
+
+    /// Returns whether this is the Engine `paired`, on the same data root, whichever node it is now.
+    async fn has_data_of(&self, paired: &Paired) -> anyhow::Result<bool> {
+        let has_mark = self.data_root.has_mark(&paired.node_id).await;
+        let has_mark = has_mark.map_err(|error| error.to_string());
+        match decision::check_identity(paired, &self.daemon_id, &has_mark) {
+            Ok(()) => Ok(true),
+            Err(Refusal::DataRootUnreadable(cause)) => Err(self.unreadable_error(&cause)),
+            Err(_) => Ok(false),
+        }
     }
 
     /// Fails if this inactive Engine was paired before, and no longer runs on the same data.
-    /// `commands` are the shell commands with which the operator can give that data up.
+    /// `commands` are as for [`SwarmInfo::explain`].
     async fn check_may_rejoin(
         &self,
         settings: &Settings,
         commands: Vec<String>,
     ) -> anyhow::Result<()> {
-        if settings.engine_id.is_none() {
+        let record = &settings.pair;
+        let Some(paired) = &record.paired else {
             return Ok(());
-        }
-
-        // A disk that was mounted late has the mark, but the Engine knows none of its volumes. If
-        // the disk cannot be read, the next step says so.
-        let current = self.data_root.path();
-        if self.data_root.has_swarm_state().await.unwrap_or(false) {
-            return Err(PairError::DataRootLate(current.to_owned()).into());
-        }
-        if self.has_paired_data(settings).await? {
-            return Ok(());
-        }
-
-        // The two paths differ if Docker has lost its setting `data-root`.
-        let recorded = settings.engine_data_root.as_deref().unwrap_or(current);
-        let missing = MissingDataRoot {
-            path: recorded.display().to_string(),
-            current_path: current.display().to_string(),
-            commands,
         };
-        Err(PairError::DataRootMissing(missing).into())
+
+        let data_root = self.read_data_root(record).await;
+        decision::check_data_root(paired, &self.daemon_id, &data_root)
+            .map_err(|refusal| self.explain(refusal, record, commands))
+    }
+
+    /// Returns the error for a refusal. `commands` are the shell commands with which the operator
+    /// can make the Engine a new node.
+    fn explain(
+        &self,
+        refusal: Refusal,
+        record: &PairRecord,
+        commands: Vec<String>,
+    ) -> anyhow::Error {
+        let current = self.data_root.path();
+        match refusal {
+            Refusal::DataRootLate => PairError::DataRootLate(current.to_owned()).into(),
+            Refusal::DataRootMissing => {
+                // The two paths differ if Docker has lost its setting `data-root`.
+                let recorded = record.data_root.as_deref().unwrap_or(current);
+                let missing = MissingDataRoot {
+                    path: recorded.display().to_string(),
+                    current_path: current.display().to_string(),
+                    commands,
+                };
+                PairError::DataRootMissing(missing).into()
+            }
+            Refusal::DataRootUnreadable(cause) => self.unreadable_error(&cause),
+            Refusal::CaKeyLocked => PairError::CaKeyLocked.into(),
+            Refusal::RequestFailed(error) => anyhow::Error::msg(error),
+        }
+    }
+
+    fn unreadable_error(&self, cause: &str) -> anyhow::Error {
+        anyhow!("cannot read {}: {cause}", self.data_root.path().display())
     }
 
     fn manager_addrs(&self) -> Vec<String> {
@@ -303,7 +359,7 @@ impl Pairing {
             swarm
                 .check_may_rejoin(&settings, commands.map(String::from).into())
                 .await?;
-        } else if settings.engine_id.as_ref() == Some(&swarm.node_id) {
+        } else if settings.pair.is_node(&swarm.node_id) {
             // The pair may date from a version that made no mark.
             self.record_engine(swarm.clone()).await?;
         }
@@ -426,12 +482,12 @@ impl Pairing {
         }
         let local_addr = addresses::loopback_or_bound(listen);
         let swarm = self
-            .join_or_unlock(&manager, config, listen, local_addr, advertise)
+            .prepare_engine(&manager, config, listen, local_addr, advertise)
             .await?;
 
         // Record what the Engine reports. It can be paired only once it has a node ID.
         let mut settings = Settings::load(&self.state_dir)?;
-        settings.engine_data_root = Some(swarm.data_root.path().to_owned());
+        settings.pair.data_root = Some(swarm.data_root.path().to_owned());
         settings.save(&self.state_dir)?;
         *self.stale_address.lock() = swarm.stale_address(&settings, advertise.ip());
 
@@ -478,17 +534,15 @@ impl Pairing {
                     .await
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
-            Err(status)
-                if lacks_leader(&status) && settings.engine_id.as_ref() == Some(&swarm.node_id) =>
-            {
+            Err(status) if lacks_leader(&status) && settings.pair.is_node(&swarm.node_id) => {
                 Err(PairError::Unconfirmed(status.message().to_owned()).into())
             }
             Err(status) => bail!("{}", status.message()),
         }
     }
 
-    /// Joins the Engine to the cluster or unlocks it, if it needs either, and returns its state.
-    async fn join_or_unlock(
+    /// Does to the Engine what [`decision::choose`] says, and returns the Engine's state afterwards.
+    async fn prepare_engine(
         &self,
         manager: &Channel,
         config: &NodeConfig,
@@ -496,21 +550,82 @@ impl Pairing {
         local_addr: SocketAddr,
         advertise: SocketAddr,
     ) -> anyhow::Result<SwarmInfo> {
-        let mut swarm = self.swarm_info().await?;
-        let token = self
-            .prepare_join(manager, &swarm, listen, local_addr, advertise.ip())
-            .await?;
+        let ip = advertise.ip();
+        let swarm = self.swarm_info().await?;
+        let settings = Settings::load(&self.state_dir)?;
+        let decision = self
+            .decide(manager, &settings.pair, &swarm, config, local_addr, ip)
+            .await;
 
-        // The Engine joins paused, so that it gets no task for workers before the pair is recorded.
-        if let Some(token) = token {
-            // After a join through loopback, the Engine would bind its overlays to 127.0.0.1.
-            let addr = addresses::on_interface(listen, advertise.ip())?.to_string();
-            let ip = advertise.ip().to_string();
-            swarm = self.join(config, &addr, &ip, &token, "pause").await?;
-        } else if swarm.local_node_state == "locked" && config.allow_engine_managers {
-            swarm = self.unlock(manager.clone()).await?;
+        let token = match decision {
+            Decision::Keep => return Ok(swarm),
+            Decision::Unlock => return self.unlock(manager.clone()).await,
+            Decision::Refuse(refusal) => {
+                let commands = self.replacement_commands(&settings, listen, ip)?;
+                return Err(swarm.explain(refusal, &settings.pair, commands));
+            }
+            Decision::JoinAsNewNode => {
+                tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??
+            }
+            Decision::JoinAsRestoredNode(token) => {
+                // A removal that hangs may finish later, so the Engine must not get its new key
+                // meanwhile.
+                swarm.data_root.access(remove_copied_state).await?;
+                token
+            }
+            Decision::LeaveAndJoin(token) => {
+                self.engine.post("/swarm/leave", None).await?;
+                token
+            }
+        };
+
+        // After a join through loopback, the Engine would bind its overlays to 127.0.0.1. It joins
+        // paused, so that it gets no task for workers before the pair is recorded.
+        let addr = addresses::on_interface(listen, ip)?.to_string();
+        self.join(config, &addr, &ip.to_string(), &token, "pause")
+            .await
+    }
+
+    /// Gathers the facts that [`decision::choose`] asks for, each at most once, until it decides.
+    async fn decide(
+        &self,
+        manager: &Channel,
+        record: &PairRecord,
+        swarm: &SwarmInfo,
+        config: &NodeConfig,
+        local_addr: SocketAddr,
+        advertised_ip: IpAddr,
+    ) -> Decision {
+        let mut engine = swarm.facts(config, advertised_ip);
+        let mut leader = LeaderFacts::default();
+        let describe = |error: anyhow::Error| format!("{error:#}");
+
+        loop {
+            match decision::choose(record, &engine, &leader) {
+                Ok(decision) => return decision,
+                Err(Question::TaskContainers) => {
+                    let answer = self.has_task_containers().await;
+                    engine.has_task_containers = Fact::Asked(answer.map_err(describe));
+                }
+                Err(Question::DataRoot) => {
+                    engine.data_root = Fact::Asked(swarm.read_data_root(record).await);
+                }
+                Err(Question::ReplacementToken) => {
+                    let answer =
+                        replacement_token(manager.clone(), local_addr, advertised_ip).await;
+                    leader.replacement_token = Fact::Asked(answer.map_err(describe));
+                }
+                Err(Question::ManagerStatus) => {
+                    leader.status = Fact::Asked(manager_status(manager.clone()).await);
+                }
+            }
         }
-        Ok(swarm)
+    }
+
+    /// Returns false only if the Engine lists no container of a task.
+    async fn has_task_containers(&self) -> anyhow::Result<bool> {
+        let containers = self.engine.get(TASK_CONTAINERS_URI).await?;
+        Ok(!containers.as_array().is_some_and(Vec::is_empty))
     }
 
     /// Collects what the leader stores about the pair. The first call also saves the availability
@@ -537,16 +652,18 @@ impl Pairing {
         }
 
         // If the state directory has moved to another host, the former Engine may still be running.
-        let (former_engine_id, volume_names) = match &settings.engine_id {
-            Some(id) if *id != swarm.node_id && swarm.has_paired_data(settings).await? => {
-                (id.clone(), self.named_volumes().await?)
+        let (former_engine_id, volume_names) = match &settings.pair.paired {
+            Some(former)
+                if former.node_id != swarm.node_id && swarm.has_data_of(former).await? =>
+            {
+                (former.node_id.clone(), self.named_volumes().await?)
             }
             _ => Default::default(),
         };
 
         Ok(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
-            activate: settings.engine_joining,
+            activate: settings.pair.is_joining,
             join_addr: join_addr.unwrap_or_default(),
             initial_availability: settings.initial_availability.unwrap_or_default(),
             local_addr: local_addr.to_string(),
@@ -573,8 +690,7 @@ impl Pairing {
         // Check the volumes of a new host before saving the Engine's ID, which erases the
         // evidence that the host is new. Hosts cloned from one disk image share a daemon
         // ID, so an Engine that has just joined also counts as new.
-        let is_same_daemon = settings.engine_daemon_id == swarm.daemon_id;
-        if !is_same_daemon || settings.engine_joining {
+        if !settings.pair.is_daemon(&swarm.daemon_id) || settings.pair.is_joining {
             let checker = VolumeChecker {
                 engine: self.engine.clone(),
                 manager,
@@ -586,82 +702,13 @@ impl Pairing {
                 .check_due()
                 .await
                 .context("cannot check its volumes")?;
-            let is_restored = settings.engine_id.as_ref() == Some(&swarm.node_id);
+            let is_restored = settings.pair.is_node(&swarm.node_id);
             if is_restored && let Err(error) = checker.register_others().await {
                 tracing::warn!(%error, "cannot list the copied volumes");
             }
         }
 
         self.record_engine(swarm).await
-    }
-
-    /// Returns a token if the Engine has to join. After a restore, that token stands for the node ID
-    /// in the backup, and the Engine has first given up any swarm state of the old host.
-    async fn prepare_join(
-        &self,
-        manager: &Channel,
-        swarm: &SwarmInfo,
-        listen: SocketAddr,
-        local_addr: SocketAddr,
-        advertised_ip: IpAddr,
-    ) -> anyhow::Result<Option<String>> {
-        if !swarm.is_inactive() && !self.should_join_again(swarm, advertised_ip).await? {
-            return Ok(None);
-        }
-
-        let token = replacement_token(manager.clone(), local_addr, advertised_ip).await;
-        if !swarm.is_inactive() {
-            // If the leader does not answer, an Engine that was paired here before keeps its
-            // membership. For an unknown Engine the attempt must fail: a completed pairing would
-            // record that Engine as known, and it would never be made to rejoin.
-            let is_known = Settings::load(&self.state_dir)?.engine_daemon_id == swarm.daemon_id;
-            if is_known && token.is_err() {
-                return Ok(None);
-            }
-
-            // Make the Engine leave only if it has a token with which to rejoin, and the root CA
-            // key is not known to be locked.
-            let Some(token) = token? else {
-                return Ok(None);
-            };
-            check_can_sign(manager.clone()).await?;
-            self.engine.post("/swarm/leave", None).await?;
-            return Ok(Some(token));
-        }
-
-        // The Engine is in no swarm. Only a restore expects it to have a new data root. A backup
-        // from the middle of a migration has no pair, and so gets a pause but no token.
-        let is_restore = matches!(token, Ok(Some(_)))
-            || manager_status(manager.clone())
-                .await
-                .is_some_and(|status| status.paused);
-        if !is_restore {
-            let settings = Settings::load(&self.state_dir)?;
-            let commands = self.replacement_commands(&settings, listen, advertised_ip)?;
-            swarm.check_may_rejoin(&settings, commands).await?;
-        }
-
-        // Unless the Engine replaces a restored node, it joins as an ordinary worker.
-        check_can_sign(manager.clone()).await?;
-        let Some(token) = token? else {
-            let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
-            return Ok(Some(token));
-        };
-
-        // If the old host's directory was copied here while Docker ran, the Engine would take its
-        // key and tasks from there, and ignore the token.
-        let remove_copied_state = |root: &Path| {
-            for name in ["swarm/certificates", "swarm/worker"] {
-                let path = root.join(name);
-                if let Err(error) = files::remove_directory(&path) {
-                    tracing::warn!(?path, %error, "cannot remove copied state of the Docker Engine");
-                }
-            }
-            Ok(())
-        };
-        // A removal that hangs may finish later, so the Engine must not get its new key meanwhile.
-        swarm.data_root.access(remove_copied_state).await?;
-        Ok(Some(token))
     }
 
     /// Returns the commands that join the Engine as [`Pairing::join`] would, and give it the labels
@@ -684,38 +731,13 @@ impl Pairing {
         let docker = format!("docker -H unix://{}", shell_word(&self.engine_socket()));
         let token = "$(docker swarm join-token -q worker)";
         let manager = shell_word(&addresses::on_interface(listen, advertised_ip)?.to_string());
-        let former_id = settings.engine_id.as_deref().unwrap_or_default();
+        let former_id = settings.pair.node_id().unwrap_or_default();
         Ok(vec![
             format!("{docker} swarm join --token {token} {flags} {manager}"),
             format!(
                 "swarmctl node replace {former_id} $({docker} info -f '{{{{.Swarm.NodeID}}}}')"
             ),
         ])
-    }
-
-    /// Returns true if the paired Engine has the key or the address of another host, as after a copy
-    /// of Docker's directory. An Engine with containers of tasks stays, because a leave deletes them.
-    async fn should_join_again(
-        &self,
-        swarm: &SwarmInfo,
-        advertised_ip: IpAddr,
-    ) -> anyhow::Result<bool> {
-        let settings = Settings::load(&self.state_dir)?;
-        let is_paired = settings.engine_id.as_ref() == Some(&swarm.node_id);
-        if !is_paired || settings.engine_joining || swarm.control_available {
-            return Ok(false);
-        }
-
-        // A migrated Engine may rightly use another interface than its manager.
-        let has_wrong_address = swarm
-            .other_address(advertised_ip)
-            .is_some_and(|ip| !addresses::is_local(ip) || !addresses::is_local(advertised_ip));
-        if settings.engine_daemon_id == swarm.daemon_id && !has_wrong_address {
-            return Ok(false);
-        }
-
-        let containers = self.engine.get(TASK_CONTAINERS_URI).await?;
-        Ok(containers.as_array().is_some_and(Vec::is_empty))
     }
 
     async fn engine_failure(&self, swarm: SwarmInfo) -> PairError {
@@ -761,10 +783,9 @@ impl Pairing {
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
     pub(crate) async fn leave(&self) -> anyhow::Result<()> {
-        let settings = Settings::load(&self.state_dir)?;
+        let record = Settings::load(&self.state_dir)?.pair;
         let swarm = self.swarm_info().await?;
-        let is_ours =
-            settings.engine_joining || settings.engine_id.as_ref() == Some(&swarm.node_id);
+        let is_ours = record.is_joining || record.is_node(&swarm.node_id);
         if is_ours && !swarm.is_inactive() && !swarm.control_available {
             self.engine.post("/swarm/leave", None).await?;
         }
@@ -798,8 +819,8 @@ impl Pairing {
     pub(crate) async fn check_volumes(&self, manager: Option<Channel>) -> Infallible {
         if let Some(manager) = manager
             && let Ok(settings) = Settings::load(&self.state_dir)
-            && let Some(node_id) = settings.engine_id
-            && let Some(data_root) = settings.engine_data_root
+            && let Some(Paired { node_id, .. }) = settings.pair.paired
+            && let Some(data_root) = settings.pair.data_root
         {
             let checker = VolumeChecker {
                 engine: self.engine.clone(),
@@ -814,11 +835,10 @@ impl Pairing {
     }
 
     async fn forget_volume(&self, manager: Channel, name: &str) -> anyhow::Result<()> {
+        let record = Settings::load(&self.state_dir)?.pair;
         let mut request = tonic::Request::new(ForgetVolumeRequest {
             name: name.to_owned(),
-            node_id: Settings::load(&self.state_dir)?
-                .engine_id
-                .unwrap_or_default(),
+            node_id: record.node_id().unwrap_or_default().to_owned(),
         });
         request.set_timeout(RPC_TIMEOUT);
         NodesClient::new(manager).forget_volume(request).await?;
@@ -851,10 +871,8 @@ impl Pairing {
         availability: &str,
     ) -> anyhow::Result<SwarmInfo> {
         // Record the join first. After a crash, this tells our pause from an operator's.
-        let mut settings = Settings {
-            engine_joining: true,
-            ..Settings::load(&self.state_dir)?
-        };
+        let mut settings = Settings::load(&self.state_dir)?;
+        settings.pair.is_joining = true;
         settings.save(&self.state_dir)?;
 
         let mut listen = SocketAddr::new(config.listen_remote.ip(), pair::ENGINE_PORT);
@@ -875,7 +893,7 @@ impl Pairing {
 
         if let Err(error) = self.engine.post("/swarm/join", Some(request)).await {
             // After a timeout, the Engine continues to join in the background.
-            settings.engine_joining = !self.swarm_info().await?.is_inactive();
+            settings.pair.is_joining = !self.swarm_info().await?.is_inactive();
             settings.save(&self.state_dir)?;
             return Err(error.into());
         }
@@ -904,14 +922,10 @@ impl Pairing {
         Ok(())
     }
 
-    /// Unlocks the Engine if it was paired before. An Engine can become locked when it is promoted:
-    /// it dials the address that it once joined through, and if no manager is there, it restarts
-    /// its swarm node and forgets the unlock key.
+    /// Gives the Engine the cluster's unlock key, if there is one, and returns the Engine's state.
     async fn unlock(&self, manager: Channel) -> anyhow::Result<SwarmInfo> {
         let kek = request_kek(manager, None, RPC_TIMEOUT).await?;
-        if Settings::load(&self.state_dir)?.engine_id.is_some()
-            && let Some(key) = kek.key().and_then(UnlockKey::from_bytes)
-        {
+        if let Some(key) = kek.key().and_then(UnlockKey::from_bytes) {
             let request = json!({ "UnlockKey": key.text().as_str() });
             self.engine.post("/swarm/unlock", Some(request)).await?;
             tracing::info!("unlocked the Docker Engine");
@@ -934,13 +948,17 @@ impl Pairing {
 
         // An earlier mark still counts after a failure, whose cause may be the loss of the disk.
         let mut settings = Settings::load(&self.state_dir)?;
-        let is_same_node = settings.engine_id.as_ref() == Some(&swarm.node_id);
-        let was_marked = settings.is_data_root_marked && is_same_node;
-        settings.is_data_root_marked = was_marked || marked.is_ok();
-        settings.engine_data_root = Some(swarm.data_root.path().to_owned());
-        settings.engine_id = Some(swarm.node_id.clone());
-        settings.engine_joining = false;
-        settings.engine_daemon_id = swarm.daemon_id;
+        let former = settings.pair.paired.as_ref();
+        let was_marked = former.is_some_and(|it| it.is_marked && it.node_id == swarm.node_id);
+        settings.pair = PairRecord {
+            paired: Some(Paired {
+                node_id: swarm.node_id.clone(),
+                daemon_id: Some(swarm.daemon_id),
+                is_marked: was_marked || marked.is_ok(),
+            }),
+            data_root: Some(swarm.data_root.path().to_owned()),
+            is_joining: false,
+        };
         settings.save(&self.state_dir)?;
         Ok(swarm.node_id)
     }
@@ -1014,8 +1032,8 @@ async fn redirect_tasks(
     let mut engine = get_node(&manager, engine_id).await?;
     let mut swarmd = get_node(&manager, swarmd_id).await?;
 
-    if settings.engine_joining {
-        let previous = match &settings.engine_id {
+    if settings.pair.is_joining {
+        let previous = match settings.pair.node_id() {
             Some(id) => match get_node(&manager, id).await {
                 Err(status) if status.code() == Code::NotFound => None,
                 result => Some(result?),
@@ -1033,26 +1051,29 @@ async fn redirect_tasks(
     Ok(())
 }
 
-/// Returns the status of the local manager, unless it does not answer.
-async fn manager_status(manager: Channel) -> Option<StatusResponse> {
-    let mut admin = AdminClient::new(manager);
-    let response = tokio::time::timeout(RPC_TIMEOUT, admin.status(StatusRequest {})).await;
-    Some(response.ok()?.ok()?.into_inner())
-}
-
-/// Fails if the local manager leads, but cannot decrypt the root CA key. An Engine that tried to
-/// join would wait for its certificate until it timed out.
-async fn check_can_sign(manager: Channel) -> Result<(), PairError> {
-    // The join itself reports a manager that does not answer.
-    let Some(status) = manager_status(manager).await else {
-        return Ok(());
-    };
-
-    let protection = status.root_key.unwrap_or_default().protection;
-    if status.is_leader && protection == Protection::Unknown.name() {
-        return Err(PairError::CaKeyLocked);
+/// Removes the key and the tasks from the data root `root`. If the old host's directory was copied
+/// here while Docker ran, the Engine would take them from there, and ignore its token.
+fn remove_copied_state(root: &Path) -> std::io::Result<()> {
+    for name in ["swarm/certificates", "swarm/worker"] {
+        let path = root.join(name);
+        if let Err(error) = files::remove_directory(&path) {
+            tracing::warn!(?path, %error, "cannot remove copied state of the Docker Engine");
+        }
     }
     Ok(())
+}
+
+/// Returns the status of the local manager, unless it does not answer.
+async fn manager_status(manager: Channel) -> Option<ManagerStatus> {
+    let mut admin = AdminClient::new(manager);
+    let response = tokio::time::timeout(RPC_TIMEOUT, admin.status(StatusRequest {})).await;
+    let status = response.ok()?.ok()?.into_inner();
+
+    let protection = status.root_key.unwrap_or_default().protection;
+    Some(ManagerStatus {
+        is_paused: status.paused,
+        is_ca_key_locked: status.is_leader && protection == Protection::Unknown.name(),
+    })
 }
 
 /// Asks for the token with which an Engine takes over this host's node. Returns `None` unless this
@@ -1258,6 +1279,37 @@ mod tests {
         host.pair().await;
         host.sh("rm -r *");
         assert_eq!(host.verdict().await, "missing");
+    }
+
+    #[test]
+    fn record_keeps_the_keys_of_earlier_versions() {
+        let stored = json!({
+            "engine_id": "n1",
+            "engine_daemon_id": "daemon",
+            "engine_data_root": "/data",
+            "is_data_root_marked": true,
+            "engine_joining": true,
+            "initial_availability": 1,
+        });
+        let settings = Settings::deserialize(&stored).unwrap();
+        let mut paired = Paired {
+            node_id: "n1".into(),
+            daemon_id: Some("daemon".into()),
+            is_marked: true,
+        };
+        assert_eq!(settings.pair.paired.as_ref(), Some(&paired));
+
+        let saved = serde_json::to_value(&settings).unwrap();
+        for (key, value) in stored.as_object().unwrap() {
+            assert_eq!(saved[key], *value, "{key}");
+        }
+
+        // The first versions saved only the node ID.
+        let settings = Settings::deserialize(&json!({ "engine_id": "n1" })).unwrap();
+        (paired.daemon_id, paired.is_marked) = (None, false);
+        assert_eq!(settings.pair.paired, Some(paired));
+        let saved = serde_json::to_value(&settings).unwrap();
+        assert_eq!(saved["engine_daemon_id"], "");
     }
 
     #[test]
