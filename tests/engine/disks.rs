@@ -92,6 +92,33 @@ fn wiped_data_root_takes_two_commands() {
 }
 
 #[test]
+fn engine_with_a_new_daemon_id_waits_and_then_keeps_its_volumes() {
+    if !engine_available() {
+        return;
+    }
+    let (mut server, root) = start_server(&Lan::new(), "require");
+
+    // Engine 20.10 derives its daemon ID from the key in `/etc/docker`.
+    server.engine.stop();
+    server.sh(&format!(
+        "rm -rf {root}/swarm {root}/engine-id /etc/docker/key.json"
+    ));
+    server.engine.restart();
+
+    server.wait_contains("docker info 2>&1", "new daemon ID");
+    server.wait_output("docker node ls --format {{.Status}}", "Down");
+    let findings = server.wait_contains(DOCTOR, "new daemon ID");
+    for untrue in ["mount the disk", "start empty", "engine_down", "SWMTKN"] {
+        assert!(!findings.contains(untrue), "{findings}");
+    }
+    assert_eq!(server.sh("docker ps -q"), "");
+
+    let command = findings.split('`').find(|it| it.contains("swarm join"));
+    server.sh(command.expect(&findings));
+    server.wait_output(FILES, "rows");
+}
+
+#[test]
 fn empty_state_directory_is_named_before_any_other_remedy() {
     if !engine_available() {
         return;

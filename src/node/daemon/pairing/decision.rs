@@ -24,8 +24,9 @@
 //! An Engine that was paired and is now in no swarm joins again only if it still has its data.
 //! Suppose that a server boots without Docker's disk. If the Engine joined as a new node, a database
 //! could start there on an empty volume and take writes. So the pairing fails instead, and the node
-//! stays down until the disk is back. A restore is the exception, because a new host is expected to
-//! lack the data, and a paused cluster starts no task.
+//! stays down until the disk is back. An Engine that has its data but a new daemon ID waits too: it
+//! may run on a clone, and must not take the tasks of the original. A restore is the exception to
+//! both rules, because a new host is expected to differ, and a paused cluster starts no task.
 //!
 //! # Outcomes
 //!
@@ -162,6 +163,8 @@ pub(super) enum Refusal {
     DataRootLate,
     /// The Engine has started without the data root that it was paired with.
     DataRootMissing,
+    /// The data root has the mark, but the Engine has another daemon ID, as on a cloned host.
+    DaemonChanged,
     /// The mark cannot be read, because of this error.
     DataRootUnreadable(String),
     /// The Engine would wait for its certificate until it timed out.
@@ -297,8 +300,13 @@ pub(super) fn check_identity(
     daemon_id: &str,
     has_mark: &Answer<bool>,
 ) -> Result<(), Refusal> {
+    // Current Engines keep their daemon ID in the data root, so a missing disk changes it too. The
+    // mark only tells which of the two has happened.
     if !paired.is_daemon(daemon_id) {
-        return Err(Refusal::DataRootMissing);
+        return Err(match has_mark {
+            Ok(true) => Refusal::DaemonChanged,
+            Ok(false) | Err(_) => Refusal::DataRootMissing,
+        });
     }
     if !paired.is_marked {
         return Ok(());
@@ -530,6 +538,7 @@ mod tests {
 
             // Only inactive Engines remain.
             Case { swarm_state: Yes, .. } if is_checked => Refuse(DataRootLate),
+            Case { same_daemon: No | Unknown, mark: Yes, .. } if is_checked => Refuse(DaemonChanged),
             Case { same_daemon: No | Unknown, .. } if is_checked => Refuse(DataRootMissing),
             Case { was_marked: true, mark: No, .. } if is_checked => Refuse(DataRootMissing),
             Case { was_marked: true, mark: Unknown, .. } if is_checked => Refuse(DataRootUnreadable("mark".into())),
@@ -569,6 +578,15 @@ mod tests {
             let can_join = case.state == Inactive && case.token == No && case.ca_locked != Yes;
             if can_join && (has_data || !case.was_paired) {
                 assert_eq!(*decision, Decision::JoinAsNewNode, "{case:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn data_root_that_has_the_mark_is_never_called_missing() {
+        for_every_case(|case, decision, _| {
+            if *decision == Decision::Refuse(Refusal::DataRootMissing) {
+                assert_ne!(case.mark, Yes, "{case:?}");
             }
         });
     }

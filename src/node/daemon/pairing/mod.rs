@@ -105,13 +105,24 @@ pub(super) enum PairError {
     /// The data root was mounted after the Engine had started on the empty mount point.
     #[error("the Engine was started before its data in {} was there", .0.display())]
     DataRootLate(PathBuf),
+    /// The Engine has its data root, but neither its swarm state nor its daemon ID. `command` makes
+    /// it a new node.
+    #[error(
+        "the Engine is in no swarm and has a new daemon ID, as on a cloned host, so this node runs \
+         no tasks; no disk is missing, and unless the original host is still in use, the Engine can \
+         join again with the volumes in {}",
+        .data_root.display()
+    )]
+    DaemonChanged { data_root: PathBuf, command: String },
 }
 
 impl PairError {
     /// Returns the shell command that ends this error, if there is just one.
     pub(super) fn command(&self) -> Option<String> {
         match self {
-            PairError::EngineFailed { command, .. } => Some(command.clone()),
+            PairError::EngineFailed { command, .. } | PairError::DaemonChanged { command, .. } => {
+                Some(command.clone())
+            }
             PairError::DataRootLate(_) => Some(RESTART_ENGINE.to_owned()),
             _ => None,
         }
@@ -274,6 +285,13 @@ impl SwarmInfo {
                     commands,
                 };
                 PairError::DataRootMissing(missing).into()
+            }
+            Refusal::DaemonChanged => {
+                let error = PairError::DaemonChanged {
+                    data_root: current.to_owned(),
+                    command: commands.join(" && "),
+                };
+                error.into()
             }
             Refusal::DataRootUnreadable(cause) => self.unreadable_error(&cause),
             Refusal::CaKeyLocked => PairError::CaKeyLocked.into(),
@@ -1207,6 +1225,7 @@ mod tests {
             match error.downcast_ref() {
                 Some(PairError::DataRootMissing(_)) => "missing",
                 Some(PairError::DataRootLate(_)) => "mounted late",
+                Some(PairError::DaemonChanged { .. }) => "cloned",
                 _ => "unreadable",
             }
         }
@@ -1279,6 +1298,17 @@ mod tests {
         host.pair().await;
         host.sh("rm -r *");
         assert_eq!(host.verdict().await, "missing");
+    }
+
+    #[tokio::test]
+    async fn new_daemon_id_is_told_from_a_missing_disk_by_the_mark() {
+        for (fault, expected) in [("rm -r swarm", "cloned"), ("rm -r *", "missing")] {
+            let mut host = Host::new();
+            host.pair().await;
+            host.sh(fault);
+            host.engine.daemon_id = "other".into();
+            assert_eq!(host.verdict().await, expected, "{fault}");
+        }
     }
 
     #[test]

@@ -44,11 +44,14 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
             continue;
         }
 
-        // Starting Docker would not help an Engine that lacks its data. `check_host` reports that.
-        let lacks_data = checks.facts.managers().any(|manager| {
-            manager.status.node_id == *member_id && manager.host.missing_data_root.is_some()
+        // Starting Docker would not help an Engine that lacks its data, or needs a command before it
+        // can join. `check_host` reports those.
+        let has_own_remedy = checks.facts.managers().any(|manager| {
+            let host = &manager.host;
+            manager.status.node_id == *member_id
+                && (host.missing_data_root.is_some() || host.pairing_command.is_some())
         });
-        if lacks_data {
+        if has_own_remedy {
             continue;
         }
 
