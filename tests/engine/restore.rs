@@ -150,8 +150,15 @@ fn older_backup_destroys_nothing() {
     server.wait_contains("docker ps -a -f name=^uploads", "Exited");
     assert_eq!(server.sh(VOLUMES), "2");
     server.wait_output("swarmctl doctor | grep -c 'NOTE placeholders'", "1");
+
+    // Docker's manager would delete the placeholders, so they block a revert.
+    let plan = "swarmctl migrate plan --revert || true";
+    let blocker = "Blocker: Engines would delete the containers that the backup lacked on nodes";
+    assert_contains(&server.sh(plan), &format!("{blocker}: host1\n"));
+
     server.sh("echo y | swarmctl cluster remove-placeholders");
     server.wait_output(VOLUMES, "1");
+    assert!(!server.sh(plan).contains(blocker));
 }
 
 #[test]

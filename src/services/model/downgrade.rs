@@ -7,6 +7,8 @@
 //! This module also has the obstacles that keep a still older manager, or a Docker Engine, from
 //! joining.
 
+use std::sync::Arc;
+
 use crate::api::admin::RestorePhase;
 use crate::api::labels::PREFIX;
 use crate::api::naming::node_display_name;
@@ -21,32 +23,58 @@ const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-t
     immutable-stack-data max-replicas max-unavailable pull-first release-command release-of \
     restart-delay-max run-deadline schedule stopped update-deadline volume-affinity";
 
-/// Returns the reasons why a manager that knows nothing of restores must not join yet. As the leader,
-/// a Docker Engine or a version before 0.5 would delete containers or split the overlays.
-pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+/// A reason why a manager that knows nothing of restores must not join yet. As the leader, a Docker
+/// Engine or a version before 0.5 would delete containers or split the overlays.
+pub(crate) enum UnfinishedRestore {
+    /// The cluster has not finished resuming.
+    Pause,
+    /// The node keeps containers that the backup lacked.
+    Placeholders(Arc<Node>),
+    /// The node has yet to report its tasks, or to receive the new network keys.
+    NotCaughtUp(Arc<Node>),
+}
+
+/// Returns what remains to be done after a restore, with at most one entry for each node.
+pub(crate) fn unfinished_restore(view: &ReadTx) -> Result<Vec<UnfinishedRestore>, StoreError> {
     let mut found = Vec::new();
     if restore::phase(view)? != RestorePhase::Running {
-        found.push("the pause after the restore would end; run `swarmctl cluster resume`".into());
+        found.push(UnfinishedRestore::Pause);
     }
 
     for restored in restore::nodes(view)? {
         let Some(node) = view.get::<Node>(&restored.node_id)? else {
             continue;
         };
-        let name = node_display_name(&node);
         if !restored.placeholders.is_empty() {
-            found.push(format!(
-                "node {name} would delete the containers that the backup lacked; save their data, \
-                 and run `swarmctl cluster remove-placeholders`"
-            ));
+            found.push(UnfinishedRestore::Placeholders(node));
         } else if !restored.has_reported || !restored.has_keys {
-            found.push(format!(
-                "node {name} has not caught up with the restore, and could lose containers and its \
-                 overlay networks; wait until it has been connected for a minute, or remove it"
-            ));
+            found.push(UnfinishedRestore::NotCaughtUp(node));
         }
     }
     Ok(found)
+}
+
+/// Returns a sentence for each entry of [`unfinished_restore`], with its remedy.
+pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
+    let describe = |part: UnfinishedRestore| match part {
+        UnfinishedRestore::Pause => {
+            String::from("the pause after the restore would end; run `swarmctl cluster resume`")
+        }
+        UnfinishedRestore::Placeholders(node) => format!(
+            "node {} would delete the containers that the backup lacked; save their data, and run \
+             `swarmctl cluster remove-placeholders`",
+            node_display_name(&node)
+        ),
+        UnfinishedRestore::NotCaughtUp(node) => format!(
+            "node {} has not caught up with the restore, and could lose containers and its overlay \
+             networks; wait until it has been connected for a minute, or remove it",
+            node_display_name(&node)
+        ),
+    };
+    Ok(unfinished_restore(view)?
+        .into_iter()
+        .map(describe)
+        .collect())
 }
 
 /// Returns a sentence for each service whose tasks could not start under a leader that does not

@@ -7,6 +7,7 @@ use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
+use swarm_manager::api::admin::RevertObstacle;
 use swarm_manager::api::labels::AFTER_LABEL;
 use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
@@ -21,7 +22,6 @@ use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
 use swarm_manager::services::model::budget;
 use swarm_manager::services::model::csi::full_name;
 use swarm_manager::services::model::volumes::spec::{has_affinity, lacks_setting};
-use swarm_manager::services::model::workload::{Goal, Workload};
 
 use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
@@ -42,7 +42,7 @@ pub enum Severity {
 #[derive(Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    problem: &'static str,
+    problem: String,
     objects: Vec<String>,
     remedy: String,
 }
@@ -53,7 +53,7 @@ impl fmt::Display for Finding {
             .objects
             .split_at(self.objects.len().min(NAMES_SHOWN_MAX));
         let severity = self.severity;
-        let problem = self.problem;
+        let problem = &self.problem;
         let names = shown.join(", ");
         write!(f, "{severity:?}: {problem}: {}", names.escape_debug())?;
         if !rest.is_empty() {
@@ -70,10 +70,8 @@ pub struct Inventory {
     pub logins: Vec<String>,
     pub cluster: Cluster,
     pub services: Vec<Service>,
-    /// The names of the services with a secret or a node label in a variable of a spec or a task.
-    pub services_with_lookups: Vec<String>,
-    /// The names of the volumes that a service mounts, and that a restored host has yet to show.
-    pub awaited_volumes: Vec<String>,
+    /// The manager's reasons to refuse a revert.
+    pub revert_obstacles: Vec<RevertObstacle>,
     pub networks: Vec<Network>,
     /// The cluster volumes.
     pub volumes: Vec<Volume>,
@@ -130,7 +128,7 @@ impl Findings {
     fn add(
         &mut self,
         severity: Severity,
-        problem: &'static str,
+        problem: &str,
         objects: impl IntoIterator<Item = String>,
         remedy: &str,
     ) {
@@ -138,7 +136,7 @@ impl Findings {
         if !objects.is_empty() {
             self.0.push(Finding {
                 severity,
-                problem,
+                problem: problem.to_owned(),
                 objects,
                 remedy: remedy.to_owned(),
             });
@@ -332,8 +330,19 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
 }
 
 fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    for obstacle in &inventory.revert_obstacles {
+        // The step that promotes the Engines is repeated until a temporary obstacle has ended.
+        let severity = if obstacle.is_temporary {
+            Severity::Note
+        } else {
+            Severity::Blocker
+        };
+        let objects = obstacle.objects.iter().cloned();
+        findings.add(severity, &obstacle.problem, objects, &obstacle.remedy);
+    }
+
     check_engines_can_join(findings, state, inventory);
-    check_certificates(findings, state, inventory);
+    check_revocations(findings, inventory);
     check_lost_features(findings, state, inventory);
 }
 
@@ -387,8 +396,8 @@ fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &In
     );
 }
 
-/// Checks that an Engine leader could sign certificates, and would refuse the revoked ones.
-fn check_certificates(findings: &mut Findings, state: &State, inventory: &Inventory) {
+/// Checks that an Engine leader would refuse the revoked certificates.
+fn check_revocations(findings: &mut Findings, inventory: &Inventory) {
     // Only a `swarmd` leader can list removed nodes. An Engine usually leads when an interrupted
     // revert is resumed, so this is only a note; as a risk it would block the resumption.
     let are_revocations_unchecked = inventory.removed_nodes.is_none();
@@ -406,17 +415,6 @@ fn check_certificates(findings: &mut Findings, state: &State, inventory: &Invent
         "Engines would accept the certificates of removed nodes",
         removed.filter(|id| !blacklisted.contains_key(*id)).cloned(),
         "Rotate the root CA, then pass --force.",
-    );
-
-    let status = state.local_status.as_ref();
-    let root_key = status.and_then(|status| status.root_key.as_ref());
-    findings.add(
-        Severity::Blocker,
-        "the root CA key is encrypted in cluster",
-        root_key
-            .filter(|key| !matches!(key.protection.as_str(), "plain" | "none"))
-            .map(|_| inventory.cluster.id.clone()),
-        "Engines cannot sign with it. Remove the passphrase.",
     );
 }
 
@@ -438,35 +436,6 @@ fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inven
         "Engines would ignore the logins to registries",
         inventory.logins.iter().cloned(),
         "Update their services with --with-registry-auth, then run `swarmctl registry logout HOST`.",
-    );
-
-    findings.add(
-        Severity::Blocker,
-        "Engines would not wait for the volumes of a restored host",
-        inventory.awaited_volumes.iter().cloned(),
-        "Copy their files, and run `swarmctl volume accept VOLUME`. Add --allow-empty for a volume \
-         that needs no data.",
-    );
-
-    findings.add(
-        Severity::Blocker,
-        "Engines would start the stopped services",
-        inventory.service_names(|it| Workload::of(it).goal == Goal::Stopped),
-        "Run `swarmctl stack start STACK`, or remove them.",
-    );
-    findings.add(
-        Severity::Blocker,
-        "Engines would roll out services whose release command has not succeeded",
-        inventory.service_names(|it| Workload::of(it).hold.is_some()),
-        "Wait for the command, or run `swarmctl service rollback SERVICE`.",
-    );
-
-    findings.add(
-        Severity::Blocker,
-        "Engines would not fill in secrets and node labels in the variables of services",
-        inventory.services_with_lookups.iter().cloned(),
-        "Deploy each without those templates, and wait for the update. Then replace its previous \
-         spec with `docker service update --label-add revert=$(date +%s) SERVICE`.",
     );
 
     findings.add(

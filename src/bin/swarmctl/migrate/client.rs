@@ -7,10 +7,9 @@ use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::migration_client::MigrationClient;
 use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::registries_client::RegistriesClient;
-use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::{
-    CheckDowngradeRequest, DemoteEnginesRequest, FindUnknownFieldsRequest, GetRestoreReportRequest,
-    ListLoginsRequest, ListRemovedNodesRequest, PromoteEnginesRequest, RequestLeadershipRequest,
+    DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest, ListRemovedNodesRequest,
+    ListRevertObstaclesRequest, PromoteEnginesRequest, RequestLeadershipRequest, RevertObstacle,
     StatusRequest,
 };
 use swarm_manager::api::labels::AFFINITY_LABEL;
@@ -246,8 +245,7 @@ impl Client {
             Direction::ToEngines => {
                 inventory.removed_nodes = self.removed_nodes().await?;
                 inventory.logins = self.logins().await?;
-                inventory.services_with_lookups = self.services_with_lookups().await?;
-                inventory.awaited_volumes = self.awaited_volumes().await?;
+                inventory.revert_obstacles = self.revert_obstacles().await?;
             }
         }
         Ok(inventory)
@@ -281,26 +279,29 @@ impl Client {
         Ok(logins.into_iter().map(|login| login.host).collect())
     }
 
-    /// Lists the services that need their variables filled in; none if an Engine leads.
-    async fn services_with_lookups(&self) -> anyhow::Result<Vec<String>> {
-        let mut client =
-            RestoreClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        match client.check_downgrade(CheckDowngradeRequest {}).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-            response => Ok(response?.into_inner().services_with_lookups),
+    /// Lists the reasons why this host's `swarmd` would refuse to promote the Engines. There are
+    /// none if only the Engine is a manager here, because it has been promoted already.
+    async fn revert_obstacles(&self) -> anyhow::Result<Vec<RevertObstacle>> {
+        if !self.is_swarmd {
+            return Ok(Vec::new());
         }
-    }
 
-    /// Lists the volumes of a restored host for which a service waits; none if an Engine leads.
-    async fn awaited_volumes(&self) -> anyhow::Result<Vec<String>> {
-        let mut client =
-            RestoreClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let mut volumes = match client.get_restore_report(GetRestoreReportRequest {}).await {
-            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-            response => response?.into_inner().awaited_volumes,
-        };
-        volumes.retain(|volume| !volume.service.is_empty());
-        Ok(volumes.into_iter().map(|volume| volume.name).collect())
+        let mut client = self
+            .migration()?
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
+        match client
+            .list_revert_obstacles(ListRevertObstaclesRequest {})
+            .await
+        {
+            // Version 0.8 relies on its own `swarmctl` for some of the checks.
+            Err(status) if status.code() == Code::Unimplemented => Ok(vec![RevertObstacle {
+                problem: "swarmd is older than swarmctl, and cannot check a revert on".into(),
+                objects: vec!["this host".into()],
+                remedy: "Run `systemctl restart swarmd` to start the installed version.".into(),
+                is_temporary: false,
+            }]),
+            response => Ok(response?.into_inner().obstacles),
+        }
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

@@ -1,7 +1,7 @@
 //! Tests of the steps and findings of interrupted or unusual migrations. A *revert* is a migration
 //! from `swarmd` back to Engines.
 
-use swarm_manager::api::admin::{MemberStatus, StatusResponse};
+use swarm_manager::api::admin::{MemberStatus, RevertObstacle, StatusResponse};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::*;
@@ -280,6 +280,28 @@ fn revert_finds_revocations_that_engines_would_ignore() {
     );
 }
 
+#[test]
+fn revert_prints_the_obstacles_of_the_manager_and_waits_only_for_temporary_ones() {
+    let obstacle = |problem: &str, is_temporary| RevertObstacle {
+        problem: problem.into(),
+        objects: vec!["a".into(), "b".into()],
+        is_temporary,
+        ..Default::default()
+    };
+    let inventory = Inventory {
+        revert_obstacles: vec![
+            obstacle("late nodes", true),
+            obstacle("placeholders", false),
+        ],
+        removed_nodes: Some(Vec::new()),
+        ..Default::default()
+    };
+    assert_eq!(
+        finding_summaries(ToEngines, &mixed_group(), &inventory),
+        ["Blocker: placeholders: a, b", "Note: late nodes: a, b"]
+    );
+}
+
 /// Before a cluster is handed back to Docker Engines as its managers, the operator is told which
 /// services rely on a feature that Engines lack.
 #[test]
@@ -309,36 +331,23 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     let job = service_spec::Mode::GlobalJob(GlobalJob {});
     let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
 
-    // `web` is waiting for its release command. That is stored as a job iteration on a service that
-    // is no job.
-    let mut held = service(
-        "web",
-        "swarmmanager.release-command",
-        replicated,
-        ContainerSpec::default(),
-    );
-    held.job_status
-        .get_or_insert_default()
-        .job_iteration
-        .get_or_insert_default();
-
-    // `api` has dependencies, and is also stopped.
-    let mut stopped = service(
-        "api",
-        "swarmmanager.after",
-        replicated,
-        ContainerSpec::default(),
-    );
-    swarm_manager::api::stack::set_stopped(stopped.spec.get_or_insert_default(), true);
-
-    // `etcd` has a disruption budget, `report` has a schedule, and `db` belongs to a stack. The
-    // cluster also has a registry login, a volume that is awaited after a restore, and a variable
-    // of `db` that the managers fill in. The removed nodes are listed as none, since `None` would
-    // add a note that they were not checked.
+    // `web` has a release command, `api` has dependencies, `etcd` has a disruption budget, `report`
+    // has a schedule, and `db` belongs to a stack. The cluster also has a registry login. The removed
+    // nodes are listed as none, since `None` would add a note that they were not checked.
     let inventory = Inventory {
         services: vec![
-            held,
-            stopped,
+            service(
+                "web",
+                "swarmmanager.release-command",
+                replicated,
+                ContainerSpec::default(),
+            ),
+            service(
+                "api",
+                "swarmmanager.after",
+                replicated,
+                ContainerSpec::default(),
+            ),
             service(
                 "etcd",
                 "swarmmanager.max-unavailable",
@@ -349,8 +358,6 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
             service("db", "com.docker.stack.namespace", replicated, container),
         ],
         logins: vec!["registry.example".into()],
-        awaited_volumes: vec!["data".into()],
-        services_with_lookups: vec!["db".into()],
         removed_nodes: Some(Vec::new()),
         ..Default::default()
     };
@@ -360,10 +367,6 @@ fn revert_names_the_stack_settings_that_engines_would_ignore() {
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         [
-            "Blocker: Engines would not wait for the volumes of a restored host: data",
-            "Blocker: Engines would start the stopped services: api",
-            "Blocker: Engines would roll out services whose release command has not succeeded: web",
-            "Blocker: Engines would not fill in secrets and node labels in the variables of services: db",
             "Risk: Engines would ignore the logins to registries: registry.example",
             "Risk: Engines would ignore the label swarmmanager.max-unavailable of services: etcd",
             "Risk: Engines would ignore the schedules of jobs: report",

@@ -7,6 +7,7 @@
 //! that were removed are still managers and rejoin by themselves.
 
 mod join_order;
+mod obstacles;
 mod requests;
 
 use std::sync::Arc;
@@ -35,11 +36,9 @@ use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::members::find_engine_manager;
-use crate::services::model::downgrade;
 use crate::services::model::engine_key::{self, Replacement};
-use crate::services::model::remedy::TaskRemedy;
 use crate::services::model::volumes::awaited;
-use crate::services::model::workload::{Goal, Workload};
+use crate::services::model::workload::Workload;
 use crate::services::server::store_status;
 use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{By, Store, StoreError, Tx};
@@ -51,7 +50,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for agents to reconnect. An Engine takes up to 8 s to stop its manager, and then waits
 /// up to 8 s for each address that it tries, which can exceed the heartbeat timeout.
 const RECONNECT_GRACE: Duration = Duration::from_secs(90);
-/// Maximum number of node names in an error message.
+/// Maximum number of names in an error message.
 const NAMES_MAX: usize = 10;
 
 /// The `Migration` gRPC service. It is also a leader service: if any manager is an Engine, it logs
@@ -212,27 +211,20 @@ impl MigrationService {
         Ok(())
     }
 
-    /// Fails while a restore is unfinished, or a service mounts a volume that the restored host has
-    /// yet to show. Returns the other awaited volumes.
-    async fn check_restore(&self) -> Result<Vec<AwaitedVolume>, Status> {
-        let volumes = read(&self.store, awaited::list_with_users).await;
-        let volumes = volumes.map_err(store_status)?;
-        if let Some(volume) = volumes.iter().find(|volume| !volume.service.is_empty()) {
-            let [copy, start_empty] = TaskRemedy::for_awaited_volume(volume);
-            return Err(Status::failed_precondition(format!(
-                "cannot promote the Engines: they would not wait for volume {} on node {}; {copy}, \
-                 or, {start_empty}",
-                volume.name, volume.node_name
-            )));
+    /// Fails if the store has state that an Engine leader would not honour.
+    async fn check_no_obstacles(&self) -> Result<(), Status> {
+        let found = read(&self.store, obstacles::list).await;
+        match found.map_err(store_status)?.first() {
+            Some(obstacle) => Err(obstacles::refusal(obstacle)),
+            None => Ok(()),
         }
+    }
 
-        // The raft group would refuse the promoted Engines for these reasons.
-        let obstacles = read(&self.store, downgrade::restore_obstacles).await;
-        if let Some(obstacle) = obstacles.map_err(store_status)?.first() {
-            return Err(Status::failed_precondition(format!(
-                "cannot promote the Engines: {obstacle}"
-            )));
-        }
+    /// Returns the volumes that a restored host has yet to show, and that no service mounts.
+    async fn unused_volumes(&self) -> Result<Vec<AwaitedVolume>, Status> {
+        let volumes = read(&self.store, awaited::list_with_users).await;
+        let mut volumes = volumes.map_err(store_status)?;
+        volumes.retain(|volume| volume.service.is_empty());
         Ok(volumes)
     }
 
@@ -248,33 +240,14 @@ impl MigrationService {
         Ok(())
     }
 
-    /// Removes the jobs of release commands, which Engines would list and prune like any other.
-    /// Fails while a command is running or awaited, or a service is stopped.
+    /// Removes the finished jobs of release commands, which Engines would list and prune like any
+    /// other.
     async fn remove_owned_jobs(&self) -> Result<(), Status> {
         let services = read(&self.store, |view| view.find::<Service>(By::All)).await;
         let mut services = services.map_err(store_status)?;
+        services.retain(|service| release::is_owned(service));
 
-        let goal = |service: &Service| Workload::of(service).goal;
-        if let Some(stopped) = services.iter().find(|it| goal(it) == Goal::Stopped) {
-            let name = &stopped.spec().annotations().name;
-            return Err(Status::failed_precondition(format!(
-                "cannot promote the Engines: they would start the stopped service {name}; start \
-                 or remove it first"
-            )));
-        }
-
-        // Of the services that await a release command, and the jobs that run one, only finished
-        // jobs may remain.
-        services.retain(|it| goal(it) == Goal::Held || release::is_owned(it));
-        if let Some(busy) = services.iter().find(|it| goal(it).has_tasks()) {
-            let name = &busy.spec().annotations().name;
-            return Err(Status::failed_precondition(format!(
-                "cannot promote the Engines: a release command has not finished; see `swarmctl \
-                 service explain {name}`"
-            )));
-        }
-
-        // Check each job again in the transaction, since a deploy may have restarted it.
+        // Check each job in the transaction, since a deploy may have restarted it.
         let ids: Vec<String> = services.iter().map(|job| job.id.clone()).collect();
         let removed = update_in_batches(&self.store, ids, "remove a job", |tx, id: &String| {
             let job = tx.get::<Service>(id)?;
@@ -359,6 +332,15 @@ impl Migration for MigrationService {
         Ok(Response::new(DemoteEnginesResponse {}))
     }
 
+    async fn list_revert_obstacles(
+        &self,
+        _request: Request<ListRevertObstaclesRequest>,
+    ) -> Result<Response<ListRevertObstaclesResponse>, Status> {
+        let found = read(&self.store, obstacles::list).await;
+        let obstacles = found.map_err(store_status)?;
+        Ok(Response::new(ListRevertObstaclesResponse { obstacles }))
+    }
+
     async fn promote_engines(
         &self,
         _request: Request<PromoteEnginesRequest>,
@@ -366,7 +348,7 @@ impl Migration for MigrationService {
         let _guard = self.begin_role_change()?;
         // An Engine would hold the history in memory. Nothing is dropped if `promote` must refuse.
         if self.allow_engine_managers {
-            self.check_restore().await?;
+            self.check_no_obstacles().await?;
             self.remove_owned_jobs().await?;
             self.replace_engine_keys().await?;
             retention::erase_all(&self.store)
@@ -376,7 +358,8 @@ impl Migration for MigrationService {
 
         // A service may have been deployed during the steps above. The waits end only after the
         // promotion, so that a revert which fails leaves the volumes protected.
-        let unused_volumes = self.check_restore().await?;
+        let unused_volumes = self.unused_volumes().await?;
+        self.check_no_obstacles().await?;
         self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
         self.forget_volumes(&unused_volumes).await?;
         tracing::info!("promoted the paired Docker Engines");
