@@ -3,18 +3,24 @@
 //! A backup is verified when it is written, but a cleanup job or a failing disk can damage it
 //! later, and nothing reads it again until the day of a restore. The scrubber therefore verifies a
 //! backup whenever the names, sizes or times of its files have changed, and otherwise once a day.
-//! All functions block.
+//! All functions but [`repeat`] block.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::runtime::sleep_aligned;
 use crate::storage::backup::{Backup, BackupError, Passphrase};
 use crate::storage::dir::files;
+use crate::storage::external::workers::{Job, Worker, Workers};
 
+/// Interval for noticing that the files of a backup have changed.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 /// The time after which a backup is verified again, although its files seem unchanged.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time after which a pass begins no further verification.
@@ -121,6 +127,25 @@ impl Scrubber {
             .iter()
             .filter(|(_, verdict)| verdict.is_damaged);
         damaged.map(|(path, _)| path.clone()).collect()
+    }
+}
+
+/// Calls `pass` at intervals, as a `job` in `directory`. Never returns. The status reports a pass
+/// that hangs.
+pub(super) async fn repeat(
+    workers: &Workers,
+    job: Job,
+    directory: &Path,
+    pass: impl Fn(&Worker, &mut Scrubber) + Clone + Send + 'static,
+) {
+    let scrubber = Arc::new(Mutex::new(Scrubber::default()));
+    loop {
+        sleep_aligned(SCRUB_INTERVAL).await;
+
+        let pass = pass.clone();
+        let scrubber = scrubber.clone();
+        let work = move |worker: &Worker| pass(worker, &mut scrubber.lock());
+        let _ = workers.run(job, directory, work).await;
     }
 }
 

@@ -304,6 +304,8 @@ pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
 fn backup_schedule(backups: &Backups) -> BackupSchedule {
     let options = backups.options();
     let state = backups.state();
+    let writer = state.writer;
+    let existing = state.directory;
     let directory = options.directory.as_ref();
     let (error, error_unix_seconds) = state.error.unwrap_or_default();
     BackupSchedule {
@@ -313,28 +315,28 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
             Some(_) => u32::try_from(options.keep).unwrap_or(u32::MAX),
             None => 0,
         },
-        running: state.running > 0,
-        last_unix_seconds: state.newest.as_ref().map_or(0, |b| b.created_unix_s),
-        last_bytes: state.newest.as_ref().map_or(0, |b| b.bytes),
+        running: writer.running > 0,
+        last_unix_seconds: existing.newest.as_ref().map_or(0, |b| b.created_unix_s),
+        last_bytes: existing.newest.as_ref().map_or(0, |b| b.bytes),
         error,
         error_unix_seconds,
         next_unix_seconds: state.next_unix_s.unwrap_or_default(),
-        unprotected: state.unprotected,
-        stays_on_host: state.stays_on_host,
+        unprotected: existing.unprotected,
+        stays_on_host: existing.stays_on_host,
         mirror_error: state.mirror_error.unwrap_or_default(),
-        pruned_for_space: state.pruned_for_space,
-        damaged: state
+        pruned_for_space: writer.pruned_for_space,
+        damaged: existing
             .damaged
             .iter()
             .map(|path| path.display().to_string())
             .collect(),
-        repaired_files: state
+        repaired_files: writer
             .repairs
             .repaired
             .iter()
             .map(|path| path.display().to_string())
             .collect(),
-        unrepaired_files: state
+        unrepaired_files: writer
             .repairs
             .failed
             .into_iter()

@@ -1,0 +1,92 @@
+//! The running manager, as the parts of the backup service see it.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use tokio_util::sync::CancellationToken;
+
+use super::{BackupOptions, BackupParts, layout};
+use crate::api::admin::RestorePhase;
+use crate::identity::UnlockKey;
+use crate::identity::pki::cert::sha256;
+use crate::raft::Handle;
+use crate::services::model::restore;
+use crate::storage::Store;
+use crate::storage::backup::BackupError;
+use crate::storage::external::workers::{Job, WorkerError, Workers};
+
+/// The dependencies that must be released when the manager stops.
+pub(super) struct Live {
+    pub store: Store,
+    /// This manager's raft member.
+    pub member: Handle,
+}
+
+/// The dependencies that all parts of the backup service share.
+pub(super) struct Context {
+    pub parts: BackupParts,
+    pub workers: Workers,
+    pub stop: CancellationToken,
+    /// Weak, because a worker that hangs keeps this context after the manager has stopped.
+    live: Weak<Live>,
+}
+
+impl Context {
+    pub(super) fn new(parts: BackupParts, live: &Arc<Live>, stop: CancellationToken) -> Context {
+        Context {
+            parts,
+            workers: Workers::new(),
+            stop,
+            live: Arc::downgrade(live),
+        }
+    }
+
+    /// Returns the store and the member, unless the manager has stopped. A stop waits for the
+    /// result to be dropped, so drop it before using any path outside the state directory.
+    pub(super) fn live(&self) -> Result<Arc<Live>, BackupError> {
+        self.live.upgrade().ok_or(BackupError::Cancelled)
+    }
+
+    pub(super) fn options(&self) -> &BackupOptions {
+        &self.parts.options
+    }
+
+    /// Returns whether the schedule waits for the end of a restore. The operator may have restored
+    /// the wrong backup, and a backup of that state would then pass for the newest.
+    pub(super) fn is_paused(&self) -> bool {
+        let Ok(live) = self.live() else {
+            return false;
+        };
+        let phase = live.store.view(restore::phase);
+        phase.is_ok_and(|phase| phase != RestorePhase::Running)
+    }
+
+    /// Returns whether this manager's state is known to differ from that of the majority.
+    pub(super) fn has_diverged(&self) -> bool {
+        self.live()
+            .is_ok_and(|live| live.member.status().health.diverged)
+    }
+
+    pub(super) fn unlock_key_fingerprint(&self) -> Option<String> {
+        let kek = self.parts.security.key_file().kek();
+        Some(UnlockKey::from_bytes(kek.key()?)?.fingerprint())
+    }
+
+    /// Returns the current value of `BackupHeader::credentials`. Blocks.
+    pub(super) fn fingerprint(&self) -> Result<String, BackupError> {
+        Ok(self.credentials() + &layout::digest(&self.live()?.store)?)
+    }
+
+    /// Returns a digest of the root CA and the unlock key.
+    pub(super) fn credentials(&self) -> String {
+        let root = self.parts.security.current().root().digest_text();
+        let both = root + &self.unlock_key_fingerprint().unwrap_or_default();
+        data_encoding::HEXLOWER.encode(&sha256(both.as_bytes()))
+    }
+
+    /// Returns the error of the first of `jobs` that hangs for `directory`.
+    pub(super) fn find_hang(&self, jobs: &[Job], directory: &Path) -> Option<WorkerError> {
+        jobs.iter()
+            .find_map(|job| self.workers.check(*job, directory).err())
+    }
+}
