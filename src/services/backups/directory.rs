@@ -101,6 +101,11 @@ impl Directory {
         self.unsaved.lock().is_due(unix_now())
     }
 
+    /// Returns whether the layout is known to differ from that of the newest backup.
+    pub(super) fn has_layout_changed(&self) -> bool {
+        self.status.lock().layout_changed_unix_s.is_some()
+    }
+
     /// Notes that the layout differs from that of the newest backup.
     pub(super) fn mark_layout_changed(&self) {
         let changed_at = &mut self.status.lock().layout_changed_unix_s;

@@ -16,9 +16,9 @@
 //! backup suffers later is found by `scrub`. Any path outside the state directory may hang, and is
 //! therefore used only through [`external`].
 //!
-//! Each job has one owner: `writer` makes a backup, `scheduler` starts the scheduled ones,
-//! `directory` knows the existing ones, and `mirror` copies the newest. This module starts their
-//! loops, and assembles the status from them.
+//! Each job has one owner: `writer` makes a backup, `scheduler` starts those that the
+//! `schedule` calls for, `directory` knows the existing ones, and `mirror` copies the newest.
+//! This module starts their loops, and assembles the status from them.
 
 mod capture;
 mod command;

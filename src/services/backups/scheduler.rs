@@ -1,16 +1,17 @@
-//! The loop that makes the scheduled backups.
+//! The loop that gathers the facts for the [`Schedule`], and makes the backups that it calls for.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::{Context, Live};
 use super::directory::Directory;
+use super::schedule::{Action, Deploy, Facts, Now, Outcome, Schedule};
 use super::writer::{Trigger, Writer};
-use super::{BackupFailure, POLL_INTERVAL, schedule, unix_now};
+use super::{BackupFailure, POLL_INTERVAL, unix_now};
 use crate::runtime::{blocking, sleep_aligned};
 use crate::services::model::cluster::default_cluster;
 use crate::storage::backup::{self, BackupError};
@@ -23,13 +24,17 @@ use crate::storage::external::workers::{Job, Worker, WorkerError};
 const PAUSE_FACTOR: u32 = 50;
 /// The longest such pause, for a search that met a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The shortest pause between scheduled backups. If they take longer than their interval, a
-/// requested backup would otherwise never get its turn.
-const SCHEDULE_GAP_MIN: Duration = Duration::from_millis(250);
-/// Time between a change and its backup. One act, such as a join, consists of several changes.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The free space that a backup after a deploy must leave. Doctor warns of a disk that has less.
 const SPARE_BYTES_MIN: u64 = 1 << 30;
+
+/// The progress of the search for changes of the layout.
+#[derive(Default)]
+struct LayoutSearch {
+    /// The applied index at which the layout was last found in the newest backup, with the Unix
+    /// time of that backup.
+    matched: Option<(u64, i64)>,
+    paused_until: Option<Instant>,
+}
 
 /// The owner of the scheduled backups.
 pub(super) struct Scheduler {
@@ -60,79 +65,78 @@ impl Scheduler {
 
     /// Makes the scheduled backups in the default directory, which is at `path`.
     pub(super) async fn run(&self, live: &Arc<Live>, path: &Path, interval: Duration) {
-        // A restore begins before the manager starts, so the cluster cannot pause later.
-        while !self.has_joined(live) || self.context.is_paused() {
-            sleep(POLL_INTERVAL).await;
-        }
-        futures::future::join(
-            self.directory.watch_history(live),
-            self.repeat(live, path.to_owned(), interval),
-        )
-        .await;
+        let watch_history = async {
+            while !self.has_joined(live) || self.context.is_paused() {
+                sleep(POLL_INTERVAL).await;
+            }
+            self.directory.watch_history(live).await;
+        };
+        tokio::join!(watch_history, self.repeat(live, path, interval));
     }
 
-    /// Makes a backup whenever one is due.
-    async fn repeat(&self, live: &Live, directory: PathBuf, interval: Duration) {
-        let mut failures = 0;
-        // With a shared budget, a busy CI would delay the backup after a database has moved.
-        let mut layout_budget = schedule::Budget::default();
-        let mut deploy_budget = schedule::Budget::default();
+    /// Makes a backup whenever one is due. Returns if the state has diverged.
+    async fn repeat(&self, live: &Live, path: &Path, interval: Duration) {
+        let mut schedule = Schedule::new(interval);
+        let mut search = LayoutSearch::default();
+        let mut has_begun = false;
         loop {
-            let now = unix_now();
-            let started = Instant::now();
-            let newest = self.directory.newest().map(|newest| newest.created_unix_s);
-            let mut delay = schedule::due_in(newest, now, interval, failures);
-            if newest.is_some() {
-                delay = delay.max(SCHEDULE_GAP_MIN);
+            // A restore begins before the manager starts, so the cluster cannot pause later. An idle
+            // manager therefore need not read the store every second.
+            let has_joined = has_begun || self.has_joined(live);
+            let is_paused = !has_begun && self.context.is_paused();
+            has_begun = has_joined && !is_paused;
+            if has_begun {
+                self.search_layout(&mut search, live, path).await;
             }
-            let next = now.saturating_add_unsigned(delay.as_secs());
-            *self.next_unix_s.lock() = Some(next);
 
-            // Either clock ends the wait, so a backward jump of the wall clock does not extend it.
-            let due = async {
-                while started.elapsed() < delay && unix_now() <= next {
-                    let left = delay.saturating_sub(started.elapsed());
-                    let _ = tokio::time::timeout(left, sleep_aligned(POLL_INTERVAL)).await;
-                }
+            let deploy = self.deploy(path).await;
+            let facts = Facts {
+                has_joined,
+                is_paused,
+                has_diverged: self.context.has_diverged(),
+                newest_unix_s: self.directory.newest().map(|newest| newest.created_unix_s),
+                have_keys_changed: self.directory.is_outdated(),
+                has_layout_changed: self.directory.has_layout_changed(),
+                deploy,
             };
-            // An operator's backup shows that the cause of the failures is gone.
-            let repaired = async {
-                while self.directory.newest().map(|newest| newest.created_unix_s) == newest {
-                    sleep(POLL_INTERVAL).await;
-                }
+            let now = Now {
+                instant: Instant::now().into_std(),
+                unix_s: unix_now(),
             };
+            let action = schedule.next(&facts, now);
+            *self.next_unix_s.lock() = schedule.next_unix_s();
 
-            // A change of the layout or a deploy brings the backup forward, except while backing
-            // off after a failure.
-            tokio::select! {
-                biased;
-                () = due => {}
-                () = repaired, if failures > 0 => {
-                    failures = 0;
-                    continue;
+            match action {
+                Action::BackUp(cause) => {
+                    tracing::debug!(?cause, "scheduled backup is due");
+                    schedule.record(self.back_up(path, interval).await);
                 }
-                () = self.wait_for_change(live, &mut layout_budget, &directory), if failures == 0 => {}
-                () = self.wait_for_deploy(&mut deploy_budget, &directory), if failures == 0 => {}
-            }
-
-            // Backups of a wrong state would displace the good ones. Both a rejoin and a forced
-            // recovery start a new schedule.
-            if self.context.has_diverged() {
-                tracing::warn!("scheduled backups stopped: state differs from the majority");
-                *self.next_unix_s.lock() = None;
-                return;
-            }
-
-            let trigger = Trigger::Schedule(interval);
-            match self.writer.back_up(trigger, &directory, None, |_| {}).await {
-                Ok(_) => failures = 0,
-                // Check again shortly: the backup in progress may make this one unnecessary.
-                Err(BackupFailure::Worker(WorkerError::Busy)) => sleep(POLL_INTERVAL).await,
-                Err(_) if self.context.stop.is_cancelled() => return,
-                Err(error) => {
-                    failures += 1;
-                    tracing::error!(%error, failures, "scheduled backup failed; will retry");
+                Action::Wait(reason, time) => {
+                    tracing::trace!(?reason, "scheduled backup waits");
+                    let _ = timeout(time, sleep_aligned(POLL_INTERVAL)).await;
                 }
+                Action::Stop => {
+                    tracing::warn!("scheduled backups stopped: state differs from the majority");
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Makes one attempt at a scheduled backup.
+    async fn back_up(&self, path: &Path, interval: Duration) -> Outcome {
+        let trigger = Trigger::Schedule(interval);
+        match self.writer.back_up(trigger, path, None, |_| {}).await {
+            Ok(_) => Outcome::Written,
+            Err(BackupFailure::Worker(WorkerError::Busy)) => {
+                sleep(POLL_INTERVAL).await;
+                Outcome::Postponed
+            }
+            Err(error) => {
+                if !self.context.stop.is_cancelled() {
+                    tracing::error!(%error, "scheduled backup failed; will retry");
+                }
+                Outcome::Failed
             }
         }
     }
@@ -150,43 +154,45 @@ impl Scheduler {
             && (!has_autolock || self.context.unlock_key_fingerprint().is_some())
     }
 
-    /// Waits until the keys or the layout differ from those in the latest backup, and `budget`
-    /// allows another backup.
-    async fn wait_for_change(&self, live: &Live, budget: &mut schedule::Budget, directory: &Path) {
-        let mut searched_index = 0;
-        while !self.directory.is_outdated() {
-            // A backup in progress may already have the change.
-            let index = live.store.applied();
-            if index != searched_index && !self.context.workers.is_running(Job::Backup, directory) {
-                let context = self.context.clone();
-                let started = Instant::now();
-                let current = blocking(move || context.fingerprint().ok()).await;
-                if current != self.directory.newest().map(|newest| newest.credentials) {
-                    self.directory.mark_layout_changed();
-                    break;
-                }
-                searched_index = index;
-                sleep(PAUSE_MAX.min(PAUSE_FACTOR * started.elapsed())).await;
-            }
-            sleep_aligned(POLL_INTERVAL).await;
+    /// Compares the layout with that in the newest backup, if either may have changed, and tells the
+    /// directory of a difference.
+    async fn search_layout(&self, search: &mut LayoutSearch, live: &Live, path: &Path) {
+        // A backup in progress may already have the change.
+        if self.context.workers.is_running(Job::Backup, path) {
+            return;
+        }
+        let Some(newest) = self.directory.newest() else {
+            return;
+        };
+
+        let started = Instant::now();
+        let subject = Some((live.store.applied(), newest.created_unix_s));
+        let is_known = search.matched == subject
+            || self.directory.has_layout_changed()
+            || self.directory.is_outdated();
+        if is_known || search.paused_until.is_some_and(|until| started < until) {
+            return;
         }
 
-        // A key rotation bypasses the budget: only an operator causes one, and doctor warns until
-        // its backup is made.
-        while !self.directory.is_outdated() && !budget.try_spend(Instant::now()) {
-            sleep(POLL_INTERVAL).await;
+        let context = self.context.clone();
+        let current = blocking(move || context.fingerprint().ok()).await;
+        if current == Some(newest.credentials) {
+            search.matched = subject;
+            let pause = PAUSE_MAX.min(PAUSE_FACTOR * started.elapsed());
+            search.paused_until = Some(Instant::now() + pause);
+        } else {
+            self.directory.mark_layout_changed();
         }
-        sleep(SETTLE_TIME).await;
     }
 
-    /// Waits until clients' changes call for a backup, and both the disk and `budget` allow one.
-    async fn wait_for_deploy(&self, budget: &mut schedule::Budget, directory: &Path) {
-        loop {
-            sleep_aligned(POLL_INTERVAL).await;
-            let is_due = self.directory.is_deploy_due();
-            if is_due && self.has_spare_space(directory).await && budget.try_spend(Instant::now()) {
-                return;
-            }
+    /// Returns whether clients' changes call for a backup, and whether the disks allow one.
+    async fn deploy(&self, path: &Path) -> Deploy {
+        if !self.directory.is_deploy_due() {
+            Deploy::NotDue
+        } else if self.has_spare_space(path).await {
+            Deploy::Due
+        } else {
+            Deploy::ShortOfSpace
         }
     }
 
