@@ -373,7 +373,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         raft_id: 1,
         epoch: 1,
         unlock_key_fingerprint: None,
-        credentials: String::new(),
+        digests: Default::default(),
         created_at: jiff::Timestamp::now(),
         address: "127.0.0.1:2377".into(),
         applied: 0,

@@ -12,7 +12,7 @@ use crate::identity::pki::cert::sha256;
 use crate::raft::Handle;
 use crate::services::model::restore;
 use crate::storage::Store;
-use crate::storage::backup::BackupError;
+use crate::storage::backup::{BackupError, Digests};
 use crate::storage::external::workers::{Job, WorkerError, Workers};
 
 /// The dependencies that must be released when the manager stops.
@@ -72,13 +72,16 @@ impl Context {
         Some(UnlockKey::from_bytes(kek.key()?)?.fingerprint())
     }
 
-    /// Returns the current value of `BackupHeader::credentials`. Blocks.
-    pub(super) fn fingerprint(&self) -> Result<String, BackupError> {
-        Ok(self.credentials() + &layout::digest(&self.live()?.store)?)
+    /// Returns the digests that a backup would get now. Blocks.
+    pub(super) fn digests(&self) -> Result<Digests, BackupError> {
+        Ok(Digests {
+            keys: Some(self.keys_digest()),
+            layout: Some(layout::digest(&self.live()?.store)?),
+        })
     }
 
     /// Returns a digest of the root CA and the unlock key.
-    pub(super) fn credentials(&self) -> String {
+    pub(super) fn keys_digest(&self) -> String {
         let root = self.parts.security.current().root().digest_text();
         let both = root + &self.unlock_key_fingerprint().unwrap_or_default();
         data_encoding::HEXLOWER.encode(&sha256(both.as_bytes()))

@@ -83,10 +83,8 @@ impl Directory {
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.
     pub(super) fn is_outdated(&self) -> bool {
-        let saved = self.newest().map(|newest| newest.credentials);
-        saved.is_some_and(|saved| {
-            !saved.is_empty() && !saved.starts_with(&self.context.credentials())
-        })
+        let saved = self.newest().and_then(|newest| newest.digests.keys);
+        saved.is_some_and(|saved| saved != self.context.keys_digest())
     }
 
     /// Returns the Unix time of the oldest change that the latest backup lacks. Changes are followed

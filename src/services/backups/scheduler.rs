@@ -175,8 +175,8 @@ impl Scheduler {
         }
 
         let context = self.context.clone();
-        let current = blocking(move || context.fingerprint().ok()).await;
-        if current == Some(newest.credentials) {
+        let current = blocking(move || context.digests().ok()).await;
+        if current == Some(newest.digests) {
             search.matched = subject;
             let pause = PAUSE_MAX.min(PAUSE_FACTOR * started.elapsed());
             search.paused_until = Some(Instant::now() + pause);

@@ -147,7 +147,7 @@ fn source_info(
         term: log.hard_state().term,
         locked: options.locked,
         unlock_key_fingerprint: None,
-        credentials: String::new(),
+        digests: Default::default(),
         created_at: options.created_at,
     })
 }

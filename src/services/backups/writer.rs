@@ -400,7 +400,7 @@ impl Writer {
         self.create_staging(staging)?;
         let checkpoint = staging.join(CHECKPOINT_DIR);
         // Read first, so that a change during the backup makes it count as outdated.
-        let credentials = self.context.fingerprint()?;
+        let digests = self.context.digests()?;
         let mut repairs = Repairs::default();
         let capture = capture::take(
             &live.store,
@@ -421,7 +421,7 @@ impl Writer {
             applied: capture.applied,
             locked: capture.locked,
             unlock_key_fingerprint: self.context.unlock_key_fingerprint(),
-            credentials,
+            digests,
             created_at: jiff::Timestamp::now(),
         };
         drop(live);

@@ -28,6 +28,8 @@ const SHA256_PREFIX: &str = "sha256 ";
 const BYTES_MAX: u64 = 64 << 20;
 /// Longest path of a file in a backup.
 const PATH_BYTES_MAX: usize = 255;
+/// The length of a SHA-256 in hexadecimal.
+const DIGEST_CHARS: usize = 64;
 /// The only files and directories (ending in `/`) that a restore may write.
 const ALLOWED_PATHS: [&str; 5] = [
     "certificates/",
@@ -51,10 +53,49 @@ pub struct BackupHeader {
     pub applied: u64,
     /// Total size of all files.
     pub bytes: u64,
-    /// A digest of the root CA and the unlock key, to notice their rotation; empty if unknown. Since
-    /// version 0.4, a digest of the nodes and the places of their data follows it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub credentials: String,
+    #[serde(
+        rename = "credentials",
+        default,
+        skip_serializing_if = "Digests::is_empty"
+    )]
+    pub digests: Digests,
+}
+
+/// The digests by which a manager notices that a backup is outdated. Each is a SHA-256 in
+/// hexadecimal, or `None` if unknown, as in the backup of a stopped node.
+///
+/// They are stored as one string, with `keys` first. Any string is written back as it was read,
+/// because the header is authenticated in its stored form.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub struct Digests {
+    /// The digest of the root CA and the unlock key.
+    pub keys: Option<String>,
+    /// The digest of the nodes and the places of their data. `None` before version 0.4.
+    pub layout: Option<String>,
+}
+
+impl Digests {
+    fn is_empty(&self) -> bool {
+        self.keys.is_none() && self.layout.is_none()
+    }
+}
+
+impl From<String> for Digests {
+    fn from(text: String) -> Digests {
+        let (keys, layout) = text.split_at_checked(DIGEST_CHARS).unwrap_or((&text, ""));
+        let known = |digest: &str| (!digest.is_empty()).then(|| digest.to_owned());
+        Digests {
+            keys: known(keys),
+            layout: known(layout),
+        }
+    }
+}
+
+impl From<Digests> for String {
+    fn from(digests: Digests) -> String {
+        digests.keys.into_iter().chain(digests.layout).collect()
+    }
 }
 
 /// The host and the recovery epoch of a backup. A restored manager keeps its node ID, so only these
@@ -350,9 +391,25 @@ fn check_paths(manifest: &Manifest) -> Result<(), String> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn digests_keep_their_stored_form() {
+        let (keys, layout) = ("a".repeat(64), "b".repeat(64));
+        let both = Digests::from(format!("{keys}{layout}"));
+        assert_eq!((both.keys, both.layout), (Some(keys.clone()), Some(layout)));
+        assert_eq!(Digests::from(keys.clone()).layout, None);
+
+        for text in ["short".to_owned(), keys.repeat(3), "€".repeat(30)] {
+            let mut stored = serde_json::to_value(header()).unwrap();
+            assert_eq!(stored.get("credentials"), None);
+            stored["credentials"] = text.into();
+            let read: BackupHeader = serde_json::from_value(stored.clone()).unwrap();
+            assert_eq!(serde_json::to_value(read).unwrap(), stored);
+        }
+    }
+
     fn header() -> BackupHeader {
         BackupHeader {
-            credentials: String::new(),
+            digests: Digests::default(),
             product_version: "1.2.3".into(),
             database_version: "7.8.3".into(),
             cluster_id: "c".into(),

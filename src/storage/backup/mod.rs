@@ -44,7 +44,7 @@ pub mod write;
 pub use cipher::Passphrase;
 pub use error::BackupError;
 pub(crate) use files::{RESERVE_BYTES, require_reserve};
-pub use manifest::{BackupHeader, FileEntry, Manifest, Origin};
+pub use manifest::{BackupHeader, Digests, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
 pub(crate) use read::list_names;

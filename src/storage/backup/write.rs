@@ -8,7 +8,7 @@ use std::{fs, io};
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{Content, RESERVE_BYTES, Writer, require_allowed, require_reserve};
-use super::manifest::{self, BackupHeader, FileEntry, Manifest, Origin};
+use super::manifest::{self, BackupHeader, Digests, FileEntry, Manifest, Origin};
 use super::name::BackupName;
 use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
@@ -64,8 +64,7 @@ pub struct SourceInfo {
     pub locked: bool,
     /// The fingerprint of the unlock key, if known.
     pub unlock_key_fingerprint: Option<String>,
-    /// See [`BackupHeader::credentials`].
-    pub credentials: String,
+    pub digests: Digests,
     /// The time of this state, which becomes a part of the backup's name.
     pub created_at: jiff::Timestamp,
 }
@@ -210,7 +209,7 @@ fn write_contents(
         created_unix_s: name.started_at.as_second(),
         applied,
         bytes: manifest.files.iter().map(|file| file.bytes).sum(),
-        credentials: source.credentials.clone(),
+        digests: source.digests.clone(),
     };
     let system = rustix::system::uname();
     let origin = Origin {

@@ -36,7 +36,7 @@ fn source_info() -> SourceInfo {
         raft_id: 7,
         epoch: 1,
         unlock_key_fingerprint: None,
-        credentials: String::new(),
+        digests: Default::default(),
         created_at: jiff::Timestamp::now(),
         address: "127.0.0.1:1".into(),
         applied: 0,

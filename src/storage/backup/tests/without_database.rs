@@ -48,7 +48,7 @@ fn create(directory: &Path, day: u8, rows: &[u8], passphrase: Option<&Passphrase
         created_unix_s: 1,
         applied: 1,
         bytes: (KEY.len() + rows.len()) as u64,
-        credentials: String::new(),
+        digests: Default::default(),
     };
     let manifest = Manifest {
         raft_id: 7,
