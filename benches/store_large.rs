@@ -380,7 +380,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         term: 1,
         locked: false,
     };
-    let plan = backup::Plan {
+    let destination = backup::Destination {
         directory: &directory,
         passphrase: None,
         live_state_dir: Some(dir),
@@ -391,8 +391,8 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         throttle.pause();
         ControlFlow::Continue(())
     };
-    let written =
-        backup::write(&plan, &source, &[], &staging, ring, on_progress).expect("write a backup");
+    let written = backup::write(&destination, &source, &[], &staging, ring, on_progress)
+        .expect("write a backup");
     std::fs::remove_dir_all(&staging).expect("remove the checkpoint");
     std::fs::remove_dir_all(&directory).expect("remove the backup");
     written.header.bytes

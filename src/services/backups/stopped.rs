@@ -12,7 +12,8 @@ use super::{BackupFailure, require_outside};
 use crate::raft;
 use crate::storage::Store;
 use crate::storage::backup::{
-    self, Backup, BackupError, BackupName, Observer, PartialLock, Passphrase, Plan, SourceInfo,
+    self, Backup, BackupError, BackupName, Destination, Observer, PartialLock, Passphrase,
+    SourceInfo,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
@@ -104,7 +105,7 @@ fn stage_and_write(
         store.close();
     }
 
-    let target = Plan {
+    let destination = Destination {
         directory: options.directory,
         passphrase: options.passphrase,
         live_state_dir: None,
@@ -118,7 +119,7 @@ fn stage_and_write(
     {
         file.bytes = content.to_vec().into();
     }
-    let written = backup::write(&target, info, &small_files, &copy, ring, observe)?;
+    let written = backup::write(&destination, info, &small_files, &copy, ring, observe)?;
     Ok(OfflineBackup {
         written,
         replayed_entries,

@@ -15,7 +15,7 @@ use super::{BackupFailure, capture, read_passphrase, require_outside, unix_now, 
 use crate::api::ids::new_id;
 use crate::storage::backup::throttle::IoThrottle;
 use crate::storage::backup::{
-    self, Backup, BackupError, Passphrase, Plan, Progress, SourceInfo, Step,
+    self, Backup, BackupError, Destination, Passphrase, Progress, SourceInfo, Step,
 };
 use crate::storage::dir::cached::Repairs;
 use crate::storage::dir::files;
@@ -427,14 +427,14 @@ impl Writer {
         drop(live);
 
         worker.enter(directory);
-        let plan = Plan {
+        let destination = Destination {
             directory,
             passphrase,
             live_state_dir: Some(parts.state_dir.path()),
             allowance,
         };
         backup::write(
-            &plan,
+            &destination,
             &source,
             &capture.small_files,
             &checkpoint,

@@ -53,7 +53,7 @@ pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, prune_for_space, remove_partials};
-pub use write::{Plan, SourceInfo, prepare_directory, write};
+pub use write::{Destination, SourceInfo, prepare_directory, write};
 pub(crate) use write::{missing_space, read_small_files};
 
 /// The default backup directory of a packaged host.

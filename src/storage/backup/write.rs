@@ -35,8 +35,8 @@ const METADATA_BYTES: u64 = 1 << 20;
 /// Block cache size for reading a checkpoint once.
 const READ_CACHE_BYTES: usize = 8 << 20;
 
-/// The destination and options of a backup.
-pub struct Plan<'a> {
+/// The directory to which a backup is written, with the options for writing there.
+pub struct Destination<'a> {
     /// The parent directory, which several nodes may share.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
@@ -120,12 +120,12 @@ fn read_small_file(state_dir: &Path, path: String) -> Result<Option<SmallFile>, 
     files::if_exists(read()).map_err(BackupError::io("read", &full_path))
 }
 
-/// Writes and verifies a backup of the checkpoint `database`. `plan.directory` must exist. An error
-/// or crash leaves at most a partial directory, which the next attempt removes.
+/// Writes and verifies a backup of the checkpoint `database`. `destination.directory` must exist.
+/// An error or crash leaves at most a partial directory, which the next attempt removes.
 ///
 /// The checkpoint is modified, so `database` must be a disposable copy.
 pub fn write(
-    plan: &Plan<'_>,
+    destination: &Destination<'_>,
     source: &SourceInfo,
     small_files: &[SmallFile],
     database: &Path,
@@ -133,17 +133,25 @@ pub fn write(
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
     let name = BackupName::new(&source.node_id, source.created_at)?;
-    let partial = plan.directory.join(name.partial().to_string());
-    let path = plan.directory.join(name.to_string());
+    let partial = destination.directory.join(name.partial().to_string());
+    let path = destination.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;
 
-    let written = write_contents(plan, source, small_files, database, ring, &name, observe)
-        .and_then(|backup| {
-            backup.verify(observe)?;
-            fail::fail_point!("backup::before_rename");
-            finalize(plan.directory, &partial, &path)?;
-            Ok(backup)
-        });
+    let written = write_contents(
+        destination,
+        source,
+        small_files,
+        database,
+        ring,
+        &name,
+        observe,
+    )
+    .and_then(|backup| {
+        backup.verify(observe)?;
+        fail::fail_point!("backup::before_rename");
+        finalize(destination.directory, &partial, &path)?;
+        Ok(backup)
+    });
 
     if written.is_err() {
         // Report the original error. The next attempt retries the removal.
@@ -177,7 +185,7 @@ pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
 
 /// Writes the files and the manifest to the partial directory.
 fn write_contents(
-    plan: &Plan<'_>,
+    destination: &Destination<'_>,
     source: &SourceInfo,
     small_files: &[SmallFile],
     database: &Path,
@@ -185,15 +193,15 @@ fn write_contents(
     name: &BackupName,
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
-    let partial = &plan.directory.join(name.partial().to_string());
+    let partial = &destination.directory.join(name.partial().to_string());
 
     // Verify the checkpoint before copying it, so that a damaged database does not become a backup.
     let (applied, mut manifest) = verify_checkpoint(source, database, ring, observe)?;
     let db_files = prepare_checkpoint(database, ring, applied)?;
 
-    let cipher = plan.passphrase.map(Cipher::create).transpose()?;
+    let cipher = destination.passphrase.map(Cipher::create).transpose()?;
     manifest.files = write_files(
-        plan,
+        destination,
         partial,
         cipher.as_ref(),
         small_files,
@@ -240,7 +248,7 @@ fn write_contents(
 
 /// Durably writes all files but the manifest to the directory `partial`, and lists them.
 fn write_files(
-    plan: &Plan<'_>,
+    destination: &Destination<'_>,
     partial: &Path,
     cipher: Option<&Cipher>,
     small_files: &[SmallFile],
@@ -258,7 +266,7 @@ fn write_files(
     // Announce this step first, so that the observer blames a hang on the destination.
     let mut meter = ProgressMeter::new(observe, Step::Writing, total);
     meter.advance(0)?;
-    require_space(plan, partial, total)?;
+    require_space(destination, partial, total)?;
 
     let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
     let directories = ["certificates", "raft", "raft/db", &db_dir];
@@ -270,7 +278,7 @@ fn write_files(
     let mut writer = Writer {
         root: partial,
         cipher,
-        live_state_dir: plan.live_state_dir,
+        live_state_dir: destination.live_state_dir,
         files: Vec::new(),
     };
     for file in small_files.iter().filter(|file| !file.bytes.is_empty()) {
@@ -339,15 +347,19 @@ fn drop_deleted_secrets(db: &Db) -> Result<(), BackupError> {
 }
 
 /// Fails early if the backup cannot fit.
-fn require_space(plan: &Plan<'_>, partial: &Path, mut needed: u64) -> Result<(), BackupError> {
-    if let Some(state_dir) = plan.live_state_dir {
+fn require_space(
+    destination: &Destination<'_>,
+    partial: &Path,
+    mut needed: u64,
+) -> Result<(), BackupError> {
+    if let Some(state_dir) = destination.live_state_dir {
         if device_of(state_dir)? == device_of(partial)? {
             needed = needed.saturating_add(RESERVE_BYTES);
         } else {
             require_reserve(state_dir, 0)?;
         }
     }
-    require_allowed(plan.directory, needed, plan.allowance)
+    require_allowed(destination.directory, needed, destination.allowance)
 }
 
 /// Estimates how many bytes must be freed in `directory` for a backup of the live database `db`.
@@ -548,13 +560,13 @@ mod tests {
         let _full = FullDisk::at(dir.path());
 
         for (live_state_dir, is_refused) in [(None, false), (Some(dir.path()), true)] {
-            let plan = Plan {
+            let destination = Destination {
                 directory,
                 passphrase: None,
                 live_state_dir,
                 allowance: Allowance::Privileged,
             };
-            let before = require_space(&plan, directory, 1);
+            let before = require_space(&destination, directory, 1);
             assert_eq!(before.is_err_and(|error| error.is_disk_full()), is_refused);
 
             // The disk may also fill up while the files are written.
@@ -580,16 +592,16 @@ mod tests {
     fn backup_on_the_disk_of_the_manager_leaves_it_a_reserve() {
         let temp = tempfile::tempdir().unwrap();
         let directory = temp.path();
-        let plan = Plan {
+        let destination = Destination {
             directory,
             passphrase: None,
             live_state_dir: Some(directory),
             allowance: Allowance::Privileged,
         };
-        require_space(&plan, directory, 1).unwrap();
+        require_space(&destination, directory, 1).unwrap();
 
         // The free space changes while tests run, so compare only what the error asks for.
-        let error = require_space(&plan, directory, 1 << 60).unwrap_err();
+        let error = require_space(&destination, directory, 1 << 60).unwrap_err();
         let needed_mib = ((1_u64 << 60) + RESERVE_BYTES) >> 20;
         assert!(
             error.to_string().contains(&needed_mib.to_string()),

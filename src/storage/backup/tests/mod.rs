@@ -89,14 +89,14 @@ fn back_up(
     store.checkpoint(&checkpoint)?;
     prepare_directory(directory)?;
     remove_partials(directory, NODE)?;
-    let plan = Plan {
+    let destination = Destination {
         directory,
         passphrase,
         live_state_dir: None,
         allowance: Allowance::Privileged,
     };
     write(
-        &plan,
+        &destination,
         &source_info(),
         &small_files(),
         &checkpoint,
@@ -175,7 +175,7 @@ fn checkpoint_that_is_behind_the_store_is_not_backed_up() {
     let store = TestStore::new();
     let checkpoint = temp.path().join("1");
     store.checkpoint(&checkpoint).unwrap();
-    let plan = Plan {
+    let destination = Destination {
         directory: temp.path(),
         passphrase: None,
         live_state_dir: None,
@@ -187,7 +187,7 @@ fn checkpoint_that_is_behind_the_store_is_not_backed_up() {
     };
 
     let error = write(
-        &plan,
+        &destination,
         &source,
         &[],
         &checkpoint,
@@ -286,14 +286,14 @@ async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
     create_nodes(&store, 0, 5).await;
     let copy = temp.path().join("copy");
     crate::storage::dir::quarantine::copy_files(store.db().path(), &copy).unwrap();
-    let plan = Plan {
+    let destination = Destination {
         directory: &directory,
         passphrase: None,
         live_state_dir: None,
         allowance: Allowance::Privileged,
     };
     let backup = write(
-        &plan,
+        &destination,
         &source_info(),
         &small_files(),
         &copy,
@@ -612,7 +612,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
     let staging = tempfile::tempdir().unwrap();
     let checkpoint = staging.path().join("1");
     store.checkpoint(&checkpoint).unwrap();
-    let plan = Plan {
+    let destination = Destination {
         directory: temp.path(),
         passphrase: None,
         live_state_dir: None,
@@ -627,7 +627,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
             }
         };
         let result = write(
-            &plan,
+            &destination,
             &source_info(),
             &small_files(),
             &checkpoint,
