@@ -60,15 +60,15 @@ impl Settings {
         }
     }
 
-    /// Replaces the file atomically, unless these settings are already saved.
+    /// Saves these settings atomically, unless they are already saved. Other keys of the file, such
+    /// as that of `services::backups`, stay as they are, so no field may be skipped when it is empty.
     pub(crate) fn save(&self, dir: &StateDir) -> anyhow::Result<()> {
         if Settings::load(dir).is_ok_and(|saved| saved == *self) {
             return Ok(());
         }
-        let content = serde_json::to_vec_pretty(self)?;
         Ok(dir
             .settings()
-            .write(content)
+            .merge(self)
             .map_err(|error| StateDirError::io("write", &dir.node_json(), error))?)
     }
 

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::{Map, Value};
 
 use super::files;
 use crate::storage::failure::FailureKind;
@@ -57,7 +59,24 @@ impl CachedFile {
 
     /// Replaces the file atomically and durably, unless it already has this content.
     pub(crate) fn write(&self, content: Vec<u8>) -> io::Result<()> {
+        self.write_locked(&mut self.content.lock(), content)
+    }
+
+    /// Sets the keys that `part` serializes in a file that holds a JSON object, and keeps all other
+    /// keys. Each owner of some keys can thus save them without undoing another's change. Content
+    /// that is no JSON object is replaced.
+    pub(crate) fn merge(&self, part: &impl Serialize) -> io::Result<()> {
+        let part: Map<String, Value> = serde_json::from_value(serde_json::to_value(part)?)?;
+
         let mut cached = self.content.lock();
+        let old = cached.clone().or_else(|| fs::read(&self.path).ok());
+        let mut object: Map<String, Value> =
+            serde_json::from_slice(&old.unwrap_or_default()).unwrap_or_default();
+        object.extend(part);
+        self.write_locked(&mut cached, serde_json::to_vec_pretty(&object)?)
+    }
+
+    fn write_locked(&self, cached: &mut Option<Vec<u8>>, content: Vec<u8>) -> io::Result<()> {
         if !has_content(&self.path, &content).unwrap_or(false) {
             files::replace(&self.path, &content, MODE)?;
         }
@@ -127,6 +146,30 @@ fn has_content(path: &Path, content: &[u8]) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn concurrent_merges_keep_each_others_keys() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = CachedFile::new(temp.path().join("node.json"));
+        fs::write(file.path(), r#"{"untouched": true}"#).unwrap();
+
+        std::thread::scope(|scope| {
+            for key in ["a", "b"] {
+                let file = file.clone();
+                scope.spawn(move || {
+                    for count in 1..=10 {
+                        file.merge(&BTreeMap::from([(key, count)])).unwrap();
+                    }
+                });
+            }
+        });
+
+        let stored: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
+        assert_eq!(
+            stored,
+            serde_json::json!({"a": 10, "b": 10, "untouched": true})
+        );
+    }
 
     #[test]
     fn failed_repair_returns_the_content_and_is_tried_again() {
