@@ -126,8 +126,12 @@ impl CommandRunner {
         let _ = Marker::BackupCommand.set(&self.state_dir.lock(), &backup.to_string_lossy());
     }
 
-    /// Queues the backup whose command had not succeeded when the manager stopped. Blocks.
+    /// Queues the backup whose command had not succeeded when the manager stopped, unless a newer
+    /// one has been submitted since. Blocks.
     pub(super) fn submit_remembered(&self) {
+        if !self.backups_in_use().is_empty() {
+            return;
+        }
         let marker = Marker::BackupCommand.read(&self.state_dir.lock());
         if let Ok(Some(backup)) = marker {
             self.submit(Path::new(&backup));

@@ -1,27 +1,33 @@
-//! The manager's knowledge of its backups: which is the newest in the default directory, what that
-//! one lacks, and which are damaged or unprotected.
+//! The manager's knowledge of its backups: whether the default directory is on its mount, which
+//! backup is the newest there, what that one lacks, and which are damaged or unprotected.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
 
 use super::context::{Context, Live};
 use super::mirror::Mirror;
+use super::mount::{Location, Record};
 use super::scrub::{self, Scrubber};
 use super::unsaved::{self, Unsaved};
 use super::{BackupFailure, POLL_INTERVAL, configured_passphrase, unix_now, unprotected};
 use crate::api::types::Service;
 use crate::runtime::{blocking, sleep_aligned};
 use crate::services::model::history::{Row, each_change_from};
-use crate::storage::backup::{self, Backup, BackupHeader, BackupStatus, ListedBackup};
-use crate::storage::external::share::is_on_share;
+use crate::storage::backup::{self, Backup, BackupError, BackupHeader, BackupStatus, ListedBackup};
 use crate::storage::external::workers::{Job, Worker};
-use crate::storage::{Interest, ReadTx, RecordTable, Store, Table};
+use crate::storage::{Interest, ReadTx, RecordTable, Table};
 
+/// Interval for noticing that the directory's mount has come or gone. Each check makes a failing
+/// automounter try again, and systemd gives up on one that fails too often.
+const MOUNT_INTERVAL: Duration = Duration::from_secs(10);
+/// The time after the start in which a missing mount is not reported, because the unit does not wait
+/// for it. It is shorter than the time after which a finding is announced as cleared.
+const MOUNT_GRACE: Duration = Duration::from_secs(30);
 /// Interval for noticing that unprotected backups were removed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing new ones, as in a directory that was mounted late.
@@ -40,6 +46,10 @@ pub(crate) struct DirectoryStatus {
     pub stays_on_host: bool,
     /// The Unix time at which the layout was found to differ from that of `newest`.
     layout_changed_unix_s: Option<i64>,
+    /// The result of the last check of the mount. `None` before the first.
+    location: Option<Location>,
+    /// The Unix time since which the mount is reported as missing.
+    missing_unix_s: Option<i64>,
 }
 
 /// The owner of what is known about the default directory.
@@ -50,16 +60,24 @@ pub(super) struct Directory {
     unsaved: Mutex<Unsaved>,
     /// Notified after a backup was written or removed.
     changed: Notify,
+    /// Whether the directory is on its mount, and has been listed there.
+    is_listed: watch::Sender<bool>,
+    started: Instant,
+    /// The applied index at that time.
+    applied_at_start: u64,
 }
 
 impl Directory {
-    pub(super) fn new(context: Arc<Context>, mirror: Arc<Mirror>) -> Directory {
+    pub(super) fn new(context: Arc<Context>, mirror: Arc<Mirror>, applied: u64) -> Directory {
         Directory {
             context,
             mirror,
             status: Mutex::default(),
             unsaved: Mutex::default(),
             changed: Notify::new(),
+            is_listed: watch::Sender::new(false),
+            started: Instant::now(),
+            applied_at_start: applied,
         }
     }
 
@@ -69,6 +87,32 @@ impl Directory {
 
     pub(super) fn newest(&self) -> Option<BackupHeader> {
         self.status.lock().newest.clone()
+    }
+
+    /// Returns the error and Unix time of a missing mount.
+    pub(super) fn error(&self) -> Option<(String, i64)> {
+        let path = self.context.options().directory.as_ref()?;
+        let status = self.status.lock();
+        let error = status.location.as_ref()?.require(path).err()?;
+        Some((error.to_string(), status.missing_unix_s?))
+    }
+
+    /// Returns whether the default directory is on its mount, and its newest backup is known.
+    pub(super) fn is_listed(&self) -> bool {
+        *self.is_listed.borrow()
+    }
+
+    /// Returns a receiver of [`Directory::is_listed`]. It sees a change whenever the mount changes.
+    pub(super) fn subscribe(&self) -> watch::Receiver<bool> {
+        self.is_listed.subscribe()
+    }
+
+    /// Waits for [`Directory::is_listed`], unless there is no default directory.
+    pub(super) async fn wait_until_listed(&self) {
+        if self.context.options().directory.is_some() {
+            let mut listed = self.is_listed.subscribe();
+            let _ = listed.wait_for(|is_listed| *is_listed).await;
+        }
     }
 
     /// Lists the backups in `directory`, oldest first.
@@ -125,48 +169,137 @@ impl Directory {
         self.changed.notify_one();
     }
 
-    /// Loads the header of this node's latest complete backup. Waits for as long as
-    /// the directory hangs, because the schedule could not write to it either.
-    pub(super) async fn load_newest(&self, store: &Store, directory: &Path) {
-        let listed = loop {
-            match self.list(directory).await {
-                Err(BackupFailure::Worker(_)) => sleep_aligned(POLL_INTERVAL).await,
-                listed => break listed,
-            }
+    /// Fails unless a backup may be written to `path`, which need not be the default directory.
+    /// Blocks, and may hang.
+    pub(super) fn require_mounted(&self, path: &Path) -> Result<(), BackupFailure> {
+        let Some(configured) = &self.context.options().directory else {
+            return Ok(());
         };
-        let listed = listed.inspect_err(|error| tracing::error!(%error, "failed to list backups"));
-        let newest = listed.iter().flatten().rfind(|backup| {
-            backup.is_complete() && backup.name.node_id == self.context.parts.node_id
-        });
+        let dir = &self.context.parts.state_dir;
+        let saved = Record::load(dir);
+        let record = saved.as_ref().filter(|record| record.is_for(configured));
+        if path != configured {
+            return record.map_or(Ok(()), |record| record.protect(dir, path));
+        }
 
-        if let Some(newest) = newest
-            && let BackupStatus::Complete { header, origin, .. } = &newest.status
+        let recorded = record.map(|record| record.mount_point.as_path());
+        let location = Location::find(dir, path, recorded);
+        self.set_location(&location);
+        location.require(path)?;
+
+        let current = match &location {
+            Location::Mounted(mount) => Some(Record::new(path, &mount.point)),
+            Location::WithState { .. } | Location::Missing(_) => None,
+        };
+        if current == saved {
+            return Ok(());
+        }
+
+        // If a stop has left this worker behind, the state directory may be another manager's.
+        let _live = self.context.live()?;
+        if current.is_some() {
+            Record::save(dir, current).map_err(BackupError::from)?;
+        } else {
+            // The old record is ignored anyway, so a full disk need not fail this backup.
+            let _ = Record::save(dir, None);
+        }
+        Ok(())
+    }
+
+    /// Stores the result of a check of the default directory's mount.
+    fn set_location(&self, location: &Location) {
+        let mut status = self.status.lock();
+        if status.location.as_ref() != Some(location) {
+            status.location = Some(location.clone());
+            status.stays_on_host = location.is_local() && self.context.options().command.is_none();
+            status.missing_unix_s = None;
+            self.is_listed.send_replace(false);
+        }
+
+        if let Location::Missing(mount_point) = location
+            && status.missing_unix_s.is_none()
+            && self.started.elapsed() >= MOUNT_GRACE
         {
-            // A backup from before a restore must not replace the mirror that was restored.
-            if origin
-                .as_ref()
-                .is_none_or(|origin| origin.epoch == self.context.parts.epoch)
-            {
-                self.mirror.mark_behind(&newest.path);
-            }
-            self.status.lock().newest = Some(*header.clone());
-            // After the restore of an older backup, new changes reuse the indexes of this one.
-            let applied = header.applied.min(store.applied());
-            self.unsaved.lock().mark_saved(applied);
+            status.missing_unix_s = Some(unix_now());
+            tracing::error!(mount_point = %mount_point.display(), "backups wait for a missing mount");
         }
     }
 
-    /// Records whether backups stay on this host. Blocks.
-    pub(super) fn inspect_location(&self, worker: &Worker) {
-        let is_remote = is_on_share(worker.directory());
-        let has_command = self.context.options().command.is_some();
-        self.status.lock().stays_on_host = !is_remote && !has_command;
+    /// Checks the mount of the default directory at intervals, and lists its backups whenever it has
+    /// changed. Returns only if there is no such directory. The status reports a call that hangs.
+    pub(super) async fn watch_mount(self: &Arc<Self>) {
+        let Some(path) = &self.context.options().directory else {
+            return;
+        };
+        let workers = &self.context.workers;
+        loop {
+            // A failure to save the record is left to the next backup, which reports it.
+            let directory = self.clone();
+            let check = move |worker: &Worker| directory.require_mounted(worker.directory());
+            let checked = workers.run(Job::FindMount, path, check).await;
+            let is_absent = matches!(checked, Err(_) | Ok(Err(BackupFailure::NotMounted { .. })));
+
+            // The listing counts as a backup, so that it cannot miss one that finishes meanwhile.
+            if !is_absent && !self.is_listed() {
+                let directory = self.clone();
+                let load = move |worker: &Worker| directory.load_newest(worker.directory());
+                let _ = workers.run(Job::Backup, path, load).await;
+            }
+            sleep(MOUNT_INTERVAL).await;
+        }
+    }
+
+    /// Finds this node's latest complete backup in the default directory. Blocks.
+    fn load_newest(&self, path: &Path) {
+        let parts = &self.context.parts;
+        let location = self.status.lock().location.clone();
+        let listed = backup::list(path).unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to list backups");
+            Vec::new()
+        });
+        let own = listed
+            .iter()
+            .rfind(|backup| backup.is_complete() && backup.name.node_id == parts.node_id);
+
+        let mut status = self.status.lock();
+        let mut newest = None;
+        if let Some(own) = own
+            && let BackupStatus::Complete { header, origin, .. } = &own.status
+        {
+            // The mirror must not go back to a backup from before a restore, nor to one that a late
+            // mount has revealed.
+            let is_same_epoch = origin
+                .as_ref()
+                .is_none_or(|origin| origin.epoch == parts.epoch);
+            let known_unix_s = status.newest.as_ref().map(|known| known.created_unix_s);
+            if is_same_epoch && known_unix_s <= Some(header.created_unix_s) {
+                self.mirror.mark_behind(&own.path);
+            }
+            newest = Some(BackupHeader::clone(header));
+        }
+
+        if status.newest != newest {
+            // After the restore of an older backup, new changes reuse the indexes of this one.
+            let applied = newest.as_ref().map_or(0, |newest| newest.applied);
+            self.unsaved
+                .lock()
+                .mark_saved(applied.min(self.applied_at_start));
+            status.newest = newest;
+            status.layout_changed_unix_s = None;
+        }
+
+        // The mount may have gone during the listing.
+        let is_missing = matches!(location, Some(Location::Missing(_)));
+        self.is_listed
+            .send_replace(status.location == location && !is_missing);
+        self.notify_changed();
     }
 
     /// Keeps `unsaved` current. Never returns.
     pub(super) async fn watch_history(self: &Arc<Self>, live: &Arc<Live>) {
         let history = Interest::Records(RecordTable::History);
         let interests = [history, Interest::Table(Table::Service)];
+        let mut listings = self.is_listed.subscribe();
         loop {
             // The guard makes a shutdown wait until the scan has released the store.
             let directory = self.clone();
@@ -179,8 +312,16 @@ impl Directory {
                 tracing::warn!(%error, "cannot find the changes since the last backup");
             }
 
-            // Follow new history records and finished rollouts. If events are lost, scan again.
-            while let Ok(batch) = events.recv().await {
+            // Follow new history records and finished rollouts. Scan again if events are lost, or if
+            // the mount changes, because its newest backup may be older than the last one.
+            loop {
+                let batch = tokio::select! {
+                    biased;
+                    _ = listings.changed() => break,
+                    batch = events.recv() => batch,
+                };
+                let Ok(batch) = batch else { break };
+
                 let changes = batch.changes.iter();
                 let mut services = changes
                     .filter_map(|change| change.old::<Service>().zip(change.get::<Service>()));
@@ -243,6 +384,9 @@ impl Directory {
 
     /// Makes one pass over this node's backups in the default directory. Blocks.
     fn scrub(&self, worker: &Worker, scrubber: &mut Scrubber) {
+        if !self.is_listed() {
+            return;
+        }
         let passphrase = configured_passphrase(worker, self.context.options());
 
         worker.enter(worker.directory());

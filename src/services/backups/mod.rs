@@ -14,7 +14,7 @@
 //! A failure does not affect the manager. It is shown in the status, and a failed scheduled backup
 //! is also logged and retried. So is a failed `--backup-command`; see `command`. Damage that a
 //! backup suffers later is found by `scrub`. Any path outside the state directory may hang, and is
-//! therefore used only through [`external`].
+//! therefore used only through [`external`]. Its file system may also be missing; see `mount`.
 //!
 //! Each job has one owner: `writer` makes a backup, `scheduler` starts those that the
 //! `schedule` calls for, `directory` knows the existing ones, and `mirror` copies the newest.
@@ -26,6 +26,7 @@ mod context;
 mod directory;
 mod layout;
 mod mirror;
+mod mount;
 mod schedule;
 mod scheduler;
 mod scrub;
@@ -55,7 +56,7 @@ use mirror::Mirror;
 use scheduler::Scheduler;
 use writer::{Trigger, Writer, WriterStatus};
 
-pub use stopped::{OfflineBackupOptions, back_up_stopped};
+pub use stopped::{OfflineBackupOptions, back_up_stopped, require_mounted};
 
 /// Interval for noticing the end of a join, a change of the wall clock, or a key rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,6 +90,14 @@ pub enum BackupFailure {
     Relative(PathBuf),
     #[error("the backup directory {0} is inside the state directory; choose another one")]
     InStateDir(PathBuf),
+    #[error(
+        "{mount_point} is not mounted, or no longer holds {directory}; mount it or, if it is gone \
+         for good, set another backup-dir and reload swarmd"
+    )]
+    NotMounted {
+        mount_point: PathBuf,
+        directory: PathBuf,
+    },
     #[error("cannot use the passphrase in {path}: {reason}", path = path.display())]
     Passphrase { path: PathBuf, reason: String },
     /// Holds the path of `Marker::SealBackups`, quoted for a shell.
@@ -163,7 +172,11 @@ impl Backups {
         let live = Arc::new(Live { store, member });
         let context = Arc::new(Context::new(parts, &live, tasks.stop_token()));
         let mirror = Arc::new(Mirror::new(context.clone()));
-        let directory = Arc::new(Directory::new(context.clone(), mirror.clone()));
+        let directory = Arc::new(Directory::new(
+            context.clone(),
+            mirror.clone(),
+            live.store.applied(),
+        ));
         let writer = Arc::new(Writer::new(
             context.clone(),
             directory.clone(),
@@ -196,6 +209,7 @@ impl Backups {
         tokio::join!(
             self.run_schedule(live),
             self.writer.run_commands(),
+            self.directory.watch_mount(),
             self.directory.watch_unprotected(),
             self.directory.watch_damage(),
             self.mirror.catch_up(),
@@ -207,17 +221,16 @@ impl Backups {
         let writer = self.writer.clone();
         blocking(move || writer.tidy()).await;
 
-        // Load what the status reports about the backup directory, even if there is no schedule.
+        // The backup that the command was copying, and the passphrase, may be on a late mount.
+        self.directory.wait_until_listed().await;
+        let writer = self.writer.clone();
+        blocking(move || writer.resume_command()).await;
+
         let Some(path) = &self.options().directory else {
             return;
         };
-        self.directory.load_newest(&live.store, path).await;
-        let directory = self.directory.clone();
         let writer = self.writer.clone();
-        let inspect = move |worker: &Worker| {
-            directory.inspect_location(worker);
-            writer.inspect_passphrase(worker);
-        };
+        let inspect = move |worker: &Worker| writer.inspect_passphrase(worker);
         let _ = self.context.workers.run(Job::Scrub, path, inspect).await;
 
         if let Some(interval) = self.options().interval {
@@ -230,7 +243,7 @@ impl Backups {
     }
 
     pub(crate) fn state(&self) -> BackupState {
-        let jobs = [Job::Backup, Job::List, Job::Scrub];
+        let jobs = [Job::Backup, Job::List, Job::FindMount, Job::Scrub];
         let path = self.options().directory.as_deref();
         let hang = path.and_then(|path| self.context.find_hang(&jobs, path));
         let hang = hang.map(|error| (error.to_string(), unix_now()));
@@ -238,7 +251,9 @@ impl Backups {
         BackupState {
             writer: self.writer.status(),
             directory: self.directory.status(),
-            error: hang.or_else(|| self.writer.error()),
+            error: hang
+                .or_else(|| self.directory.error())
+                .or_else(|| self.writer.error()),
             mirror_error: self.mirror.error(),
             next_unix_s: self.scheduler.next_unix_s(),
         }
@@ -327,20 +342,10 @@ pub fn read_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
 
 /// Rejects a destination inside the state directory, because the backup would be lost with it.
 fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
-    let absolute = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-    if resolve_symlinks(&absolute).starts_with(state_dir.path()) {
+    if external::share::resolve(directory).starts_with(state_dir.path()) {
         Err(BackupFailure::InStateDir(directory.to_owned()))
     } else {
         Ok(())
-    }
-}
-
-/// Resolves symbolic links in the existing prefix of `path`.
-fn resolve_symlinks(path: &Path) -> PathBuf {
-    match (path.canonicalize(), path.parent(), path.file_name()) {
-        (Ok(resolved), _, _) => resolved,
-        (Err(_), Some(parent), Some(name)) => resolve_symlinks(parent).join(name),
-        _ => path.to_owned(),
     }
 }
 

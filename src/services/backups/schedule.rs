@@ -27,6 +27,9 @@ pub(super) struct Facts {
     pub has_joined: bool,
     /// Whether the cluster is paused after a restore.
     pub is_paused: bool,
+    /// Whether the backup directory is on its mount, and has been listed there. It is false at
+    /// least once after each change of the mount.
+    pub is_mounted: bool,
     /// Whether the manager's state is known to differ from that of the majority.
     pub has_diverged: bool,
     /// The Unix time at which the newest complete backup began.
@@ -86,6 +89,8 @@ pub(super) enum Reason {
     /// The operator may have restored the wrong backup, and a backup of that state would then pass
     /// for the newest.
     Paused,
+    /// The backup would be written to an empty mount point.
+    Mount,
     NotDue,
     /// The last attempt has failed.
     Backoff,
@@ -101,7 +106,8 @@ pub(super) enum Reason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Written,
-    /// The backup did not begin, because another one is in progress and may make it unnecessary.
+    /// The backup was not written, because the mount has gone, or because another one is in
+    /// progress and may make it unnecessary.
     Postponed,
     Failed,
 }
@@ -166,6 +172,14 @@ impl Schedule {
         }
         if facts.is_paused {
             return Action::Wait(Reason::Paused, Duration::MAX);
+        }
+
+        // Start afresh once the mount is back. Its loss explains any failures, and its newest backup
+        // may be another than before.
+        if !facts.is_mounted {
+            self.failures = 0;
+            self.timer = None;
+            return Action::Wait(Reason::Mount, Duration::MAX);
         }
 
         // An operator's backup shows that the cause of the failures is gone.
@@ -323,6 +337,8 @@ mod tests {
     const JOINED: Event = |host| host.facts.has_joined = true;
     const PAUSE: Event = |host| host.facts.is_paused = true;
     const RESUME: Event = |host| host.facts.is_paused = false;
+    const UNMOUNT: Event = |host| host.facts.is_mounted = false;
+    const MOUNT: Event = |host| host.facts.is_mounted = true;
     const DIVERGE: Event = |host| host.facts.has_diverged = true;
     const NO_BACKUP: Event = |host| host.facts.newest_unix_s = None;
     const OLD_BACKUP: Event = |host| host.facts.newest_unix_s = Some(START_UNIX_S - 3000);
@@ -373,6 +389,17 @@ mod tests {
         ("diverged state with a deploy", &[(10, DIVERGE), (20, DEPLOY)],
          "0 NotDue, 20 Stop"),
 
+        ("late mount keeps the schedule", &[(0, UNMOUNT), (0, NO_BACKUP), (20, OLD_BACKUP), (20, MOUNT)],
+         "0 Mount, 20 NotDue, 600 BackUp(Interval), 600 NotDue"),
+        ("backup that was due follows the mount", &[(10, UNMOUNT), (3700, MOUNT)],
+         "0 NotDue, 10 Mount, 3700 NotDue, 3701 BackUp(Interval), 3701 NotDue"),
+        ("deploy follows the mount", &[(10, UNMOUNT), (20, DEPLOY), (500, MOUNT)],
+         "0 NotDue, 10 Mount, 500 BackUp(Deploy), 500 NotDue"),
+        ("mount without backups gets one", &[(490, UNMOUNT), (500, NO_BACKUP), (500, MOUNT)],
+         "0 NotDue, 490 Mount, 500 BackUp(Interval), 500 NotDue"),
+        ("mount ends a backoff", &[(0, FAIL), (500, DEPLOY), (510, UNMOUNT), (520, SUCCEED), (520, MOUNT)],
+         "0 NotDue, 500 BackUp(Deploy), 500 Backoff, 510 Mount, 520 BackUp(Deploy), 520 NotDue"),
+
         ("key rotation", &[(500, ROTATE_KEYS)],
          "0 NotDue, 500 Settling, 503 BackUp(Keys), 503 NotDue"),
         ("changes of the layout share a backup", &[(500, MOVE_DATA), (502, MOVE_DATA)],
@@ -420,6 +447,7 @@ mod tests {
                 facts: Facts {
                     has_joined: true,
                     is_paused: false,
+                    is_mounted: true,
                     has_diverged: false,
                     newest_unix_s: Some(START_UNIX_S),
                     have_keys_changed: false,

@@ -78,6 +78,7 @@ impl Scheduler {
     async fn repeat(&self, live: &Live, path: &Path, interval: Duration) {
         let mut schedule = Schedule::new(interval);
         let mut search = LayoutSearch::default();
+        let mut listings = self.directory.subscribe();
         let mut has_begun = false;
         loop {
             // A restore begins before the manager starts, so the cluster cannot pause later. An idle
@@ -90,9 +91,16 @@ impl Scheduler {
             }
 
             let deploy = self.deploy(path).await;
+
+            // One mount may replace another between two rounds, and the schedule must notice that.
+            let is_mounted = {
+                let is_listed = listings.borrow_and_update();
+                *is_listed && !is_listed.has_changed()
+            };
             let facts = Facts {
                 has_joined,
                 is_paused,
+                is_mounted,
                 has_diverged: self.context.has_diverged(),
                 newest_unix_s: self.directory.newest().map(|newest| newest.created_unix_s),
                 have_keys_changed: self.directory.is_outdated(),
@@ -132,6 +140,8 @@ impl Scheduler {
                 sleep(POLL_INTERVAL).await;
                 Outcome::Postponed
             }
+            // The directory reports the mount, and the schedule now waits for it.
+            Err(BackupFailure::NotMounted { .. }) => Outcome::Postponed,
             Err(error) => {
                 if !self.context.stop.is_cancelled() {
                     tracing::error!(%error, "scheduled backup failed; will retry");
@@ -187,7 +197,7 @@ impl Scheduler {
 
     /// Returns whether clients' changes call for a backup, and whether the disks allow one.
     async fn deploy(&self, path: &Path) -> Deploy {
-        if !self.directory.is_deploy_due() {
+        if !self.directory.is_listed() || !self.directory.is_deploy_due() {
             Deploy::NotDue
         } else if self.has_spare_space(path).await {
             Deploy::Due

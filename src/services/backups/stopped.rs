@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::mount::Record;
 use super::{BackupFailure, require_outside};
 use crate::raft;
 use crate::storage::Store;
@@ -43,6 +44,12 @@ pub struct OfflineBackup {
     pub replayed_entries: u64,
     /// Replayed entries that are not known to be committed.
     pub uncertain_entries: u64,
+}
+
+/// Fails if `directory` is below the mount point of the backups of the node in `dir`, and nothing
+/// is mounted there. Blocks.
+pub fn require_mounted(dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
+    Record::load(dir).map_or(Ok(()), |record| record.protect(dir, directory))
 }
 
 /// Backs up a state directory that is not in use.

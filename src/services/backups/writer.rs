@@ -124,18 +124,21 @@ impl Writer {
         }
     }
 
-    /// Removes the checkpoints of interrupted backups, and queues a command that was left undone.
-    /// Only the first call does so, which must precede this manager's first backup. Blocks.
+    /// Queues a command that was left undone when the manager stopped. Blocks.
+    pub(super) fn resume_command(&self) {
+        if let Some(command) = &self.command {
+            command.submit_remembered();
+        }
+    }
+
+    /// Removes the checkpoints of interrupted backups. Only the first call does so, which must
+    /// precede this manager's first backup. Blocks.
     pub(super) fn tidy(&self) {
         let Ok(_live) = self.context.live() else {
             return;
         };
-        self.tidied.call_once(|| {
-            self.remove_staging(&self.staging_root());
-            if let Some(command) = &self.command {
-                command.submit_remembered();
-            }
-        });
+        self.tidied
+            .call_once(|| self.remove_staging(&self.staging_root()));
     }
 
     /// Writes and verifies a backup, reporting progress to `observe`, and queues its command.
@@ -212,6 +215,8 @@ impl Writer {
                 status.error = None;
             }
             Err(BackupFailure::Backup(BackupError::Cancelled)) => {}
+            // The directory reports a missing mount, for just as long as it is missing.
+            Err(BackupFailure::NotMounted { .. }) => {}
             Err(error) => status.error = Some((error.to_string(), unix_now())),
         }
     }
@@ -286,6 +291,7 @@ impl Writer {
         if self.context.live()?.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
+        self.directory.require_mounted(worker.directory())?;
 
         // The manager runs on the keys in its memory, but a backup gets the file. If that is
         // damaged, backups that nothing can decrypt would displace the intact ones.
@@ -300,7 +306,7 @@ impl Writer {
 
         // Only in the configured directory may old backups be removed to make room.
         if self.context.options().directory.as_deref() != Some(worker.directory()) {
-            return Ok(written?);
+            return written;
         }
 
         match written {
@@ -310,15 +316,16 @@ impl Writer {
             }
             // Retention runs only after a backup, so a disk that is full of backups would never
             // get a new one.
-            Err(error) if error.is_disk_full() => {
+            Err(BackupFailure::Backup(error)) if error.is_disk_full() => {
                 let pruned = self.prune_for_space(worker, allowance, passphrase, observe)?;
                 if pruned.is_empty() {
                     return Err(error.into());
                 }
                 self.status.lock().pruned_for_space = true;
-                Ok(self.write_once(worker, allowance, passphrase, observe)?)
+                self.directory.require_mounted(worker.directory())?;
+                self.write_once(worker, allowance, passphrase, observe)
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         }
     }
 
@@ -353,21 +360,24 @@ impl Writer {
         allowance: Allowance,
         passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
-    ) -> Result<Backup, BackupError> {
+    ) -> Result<Backup, BackupFailure> {
         let staging = self.staging_root().join(new_id());
         worker.enter(worker.directory());
         let written = self.write_via_staging(&staging, worker, allowance, passphrase, observe);
         self.remove_staging(&staging);
 
-        written.map_err(|error| match error {
-            BackupError::Db(error) if error.kind() == FailureKind::Corruption => {
-                self.report_corruption(&staging, &error.to_string())
+        let corruption = match &written {
+            Err(BackupFailure::Backup(BackupError::Db(error)))
+                if error.kind() == FailureKind::Corruption =>
+            {
+                error.to_string()
             }
-            BackupError::Store(error @ StoreError::Disk(FailureKind::Corruption, _)) => {
-                self.report_corruption(&staging, &error.to_string())
-            }
-            error => error,
-        })
+            Err(BackupFailure::Backup(BackupError::Store(
+                error @ StoreError::Disk(FailureKind::Corruption, _),
+            ))) => error.to_string(),
+            _ => return written,
+        };
+        Err(self.report_corruption(&staging, &corruption).into())
     }
 
     /// Takes a checkpoint in `staging`, which the caller must remove, and backs it up. Blocks.
@@ -378,7 +388,7 @@ impl Writer {
         allowance: Allowance,
         passphrase: Option<&Passphrase>,
         observe: backup::Observer<'_>,
-    ) -> Result<Backup, BackupError> {
+    ) -> Result<Backup, BackupFailure> {
         let parts = &self.context.parts;
         let directory = worker.directory();
 
@@ -393,11 +403,11 @@ impl Writer {
             bytes_total: 0,
         };
         if observe(started).is_break() {
-            return Err(BackupError::Cancelled);
+            return Err(BackupError::Cancelled.into());
         }
 
         let live = self.context.live()?;
-        self.create_staging(staging)?;
+        self.create_staging(staging).map_err(BackupError::from)?;
         let checkpoint = staging.join(CHECKPOINT_DIR);
         // Read first, so that a change during the backup makes it count as outdated.
         let digests = self.context.digests()?;
@@ -426,21 +436,23 @@ impl Writer {
         };
         drop(live);
 
+        // The checkpoint may have taken long. From here on, an open directory keeps the mount busy.
         worker.enter(directory);
+        self.directory.require_mounted(directory)?;
         let destination = Destination {
             directory,
             passphrase,
             live_state_dir: Some(parts.state_dir.path()),
             allowance,
         };
-        backup::write(
+        Ok(backup::write(
             &destination,
             &source,
             &capture.small_files,
             &checkpoint,
             &capture.ring,
             observe,
-        )
+        )?)
     }
 
     fn staging_root(&self) -> PathBuf {

@@ -79,7 +79,8 @@ pub(super) enum Kind {
     /// Warning, or critical below 256 MiB. A manager has less than 1 GiB or 1,024 inodes free, or
     /// has deleted old backups early to make room.
     LowDisk,
-    /// Warning. The last backup or its `--backup-command` failed, or a stored backup is damaged.
+    /// Warning. The last backup or its `--backup-command` failed, a stored backup is damaged, or the
+    /// [share or disk of `backup-dir`](recovery.md#a-missing-mount) is not mounted.
     BackupFailed,
     /// Warning. The newest backup could not be copied to Docker's swarm directory, so
     /// [an archive of that](../backups.md#restore-an-archive-of-dockers-directory) lacks it.

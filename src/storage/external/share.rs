@@ -1,4 +1,5 @@
-//! Recognition of *shares*: file systems that depend on a server or a FUSE process.
+//! The mount table, and recognition of *shares*: file systems that depend on a server or a FUSE
+//! process.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -10,51 +11,86 @@ const SHARE_TYPES: [&str; 9] = [
 /// The most symbolic links that are followed for one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 
+/// A mounted file system.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mount {
+    pub point: PathBuf,
+    pub is_share: bool,
+}
+
 /// Returns whether `path` is, or would be created, below the mount point of a share. Makes no call
 /// to that share. Blocks.
 pub(crate) fn is_on_share(path: &Path) -> bool {
-    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
-    let shares = find_shares(&String::from_utf8_lossy(&mounts));
+    let shares = find_shares(read_mounts());
     !shares.is_empty() && leads_to_any(path, &shares)
 }
 
-/// Returns the mount points of the shares in a mount table.
-fn find_shares(mounts: &str) -> Vec<PathBuf> {
-    let mut shares = Vec::new();
-    for line in mounts.lines() {
+/// Returns the mounts of this process, or none if the table is unreadable. Blocks.
+pub(crate) fn read_mounts() -> Vec<Mount> {
+    let table = fs::read("/proc/self/mounts").unwrap_or_default();
+    parse_mounts(&String::from_utf8_lossy(&table))
+}
+
+/// Parses a table in the format of fstab(5). An `autofs` entry is left out: it only marks the place
+/// at which an automounter will mount something, and stays if that fails.
+pub(crate) fn parse_mounts(table: &str) -> Vec<Mount> {
+    let mut mounts = Vec::new();
+    for line in table.lines() {
         let mut fields = line.split(' ').skip(1);
-        let (Some(mount_point), Some(kind)) = (fields.next(), fields.next()) else {
+        let (Some(point), Some(kind)) = (fields.next(), fields.next()) else {
             continue;
         };
-        if SHARE_TYPES.contains(&kind) || kind.starts_with("fuse.") {
-            let unescaped = mount_point
-                .replace(r"\040", " ")
-                .replace(r"\011", "\t")
-                .replace(r"\012", "\n")
-                .replace(r"\134", "\\");
-            shares.push(PathBuf::from(unescaped));
+        if kind == "autofs" {
+            continue;
         }
+
+        let unescaped = point
+            .replace(r"\040", " ")
+            .replace(r"\011", "\t")
+            .replace(r"\012", "\n")
+            .replace(r"\134", "\\");
+        mounts.push(Mount {
+            point: PathBuf::from(unescaped),
+            is_share: SHARE_TYPES.contains(&kind) || kind.starts_with("fuse."),
+        });
     }
-    shares
+    mounts
+}
+
+/// Returns the mount points of the shares among `mounts`.
+fn find_shares(mounts: Vec<Mount>) -> Vec<PathBuf> {
+    let shares = mounts.into_iter().filter(|mount| mount.is_share);
+    shares.map(|mount| mount.point).collect()
+}
+
+/// Returns the absolute path at which `path` is or would be created. Unlike `canonicalize`, it
+/// follows a link whose target is missing, such as one into an empty mount point. Blocks, and may
+/// hang.
+pub(crate) fn resolve(path: &Path) -> PathBuf {
+    resolve_until(path, &[])
+}
+
+fn leads_to_any(path: &Path, mount_points: &[PathBuf]) -> bool {
+    mount_points.contains(&resolve_until(path, mount_points))
 }
 
 /// Resolves `path` one name at a time, and stops at the first of `mount_points` that it reaches.
 /// `canonicalize` would go on, and so ask the share.
-fn leads_to_any(path: &Path, mount_points: &[PathBuf]) -> bool {
+fn resolve_until(path: &Path, mount_points: &[PathBuf]) -> PathBuf {
     let mut remaining = std::path::absolute(path).unwrap_or_default();
     let mut resolved = PathBuf::new();
     let mut link_count = 0;
     loop {
         let mut components = remaining.components();
         match components.next() {
-            None => return false,
+            None => return resolved,
             Some(Component::ParentDir) => drop(resolved.pop()),
             Some(component) => resolved.push(component),
         }
         remaining = components.as_path().to_owned();
 
         if mount_points.contains(&resolved) {
-            return true;
+            return resolved;
         }
         if link_count < LINKS_MAX
             && let Ok(target) = fs::read_link(&resolved)
@@ -79,7 +115,7 @@ mod tests {
                       nas:/export /mnt/nas nfs4 rw,hard 0 0\n\
                       user@host: /mnt/my\\040box fuse.sshfs rw 0 0\n";
         let expected = ["/mnt/nas", "/mnt/my box"].map(PathBuf::from);
-        assert_eq!(find_shares(mounts), expected);
+        assert_eq!(find_shares(parse_mounts(mounts)), expected);
     }
 
     #[test]

@@ -44,6 +44,8 @@ pub(crate) enum Job {
     Backup,
     /// Reading the list of backups, or the free space.
     List,
+    /// Finding the mount of a backup directory.
+    FindMount,
     Scrub,
     FindUnprotected,
     Mirror,

@@ -1,7 +1,7 @@
 //! Paths, ports and commands of the host that are absent, read-only, full or hung.
 //!
-//! `disk_full` covers a state directory without free blocks, and the Engine tests cover the backup
-//! in Docker's directory.
+//! `disk_full` covers a state directory without free blocks, `backup_mounts` a backup directory that
+//! is not mounted, and the Engine tests cover the backup in Docker's directory.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -25,7 +25,7 @@ const NOTIFY_COMMAND: &str = "--notify-command=cat SHARE/file";
 
 /// A flag that uses a share, a fault of that share, and a part of doctor's report, if it has one.
 const CASES: [(&str, Fault, Option<&str>); 10] = [
-    // The manager creates the directory.
+    // Another file system is mounted in its place, and the manager creates the directory there.
     (BACKUP_DIR, Absent, None),
     (BACKUP_DIR, ReadOnly, Some("Read-only file system")),
     (BACKUP_DIR, Full, Some("not enough space for a backup")),
@@ -77,7 +77,9 @@ fn run_case(flag: &str, fault: Fault, finding: Option<&str>) {
     let mut node = Swarmd::prepare(&["--backup-interval=5s"]);
     let share = node.dir.path().join("share");
     let local = node.dir.path().join("local").display().to_string();
-    fs::create_dir(&share).unwrap();
+    let Some(_share) = SmallDisk::mount(&share, "2g") else {
+        return;
+    };
     fs::write(share.join("file"), "correct horse battery").unwrap();
     node.flags
         .push(flag.replace("SHARE", share.to_str().unwrap()));

@@ -1,6 +1,7 @@
 //! Crashes, corruption, backups and forced recovery.
 
 pub mod backup;
+pub mod backup_mounts;
 pub mod corruption;
 pub mod disk_full;
 pub mod doc_recipes;

@@ -9,7 +9,7 @@ use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
 use swarm_manager::node::offline::node_files;
-use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped};
+use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped, require_mounted};
 use swarm_manager::storage::dir::remedy::shell_word;
 use swarm_manager::storage::dir::state_dir::StateDir;
 
@@ -33,6 +33,7 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&args.dir)?;
     let dir = StateDir::open_to_read(&args.dir)?;
+    require_mounted(&dir, &args.to)?;
     let unlock_keys = args.unlock.read()?;
     let key = NodeKey::read(&dir, &unlock_keys)?;
     let ring = key.ring()?;

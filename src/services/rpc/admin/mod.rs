@@ -227,13 +227,15 @@ fn requested_directory(text: String) -> Option<PathBuf> {
 impl From<BackupFailure> for Status {
     fn from(error: BackupFailure) -> Status {
         use BackupFailure::{
-            Backup, InStateDir, NoDirectory, NoState, PassphraseMissing, Relative, Worker,
+            Backup, InStateDir, NoDirectory, NoState, NotMounted, PassphraseMissing, Relative,
+            Worker,
         };
         let code = match &error {
             Relative(_) | InStateDir(_) => Code::InvalidArgument,
             Worker(WorkerError::Busy | WorkerError::Hung(_))
             | NoDirectory
             | NoState
+            | NotMounted { .. }
             | PassphraseMissing(_) => Code::FailedPrecondition,
             Backup(BackupError::Cancelled) => Code::Cancelled,
             Backup(error) if error.is_disk_full() => Code::ResourceExhausted,
