@@ -383,7 +383,10 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     let destination = backup::Destination {
         directory: &directory,
         passphrase: None,
-        live_state_dir: Some(dir),
+        manager: Some(backup::Reserve {
+            state_dir: dir,
+            bytes: 256 << 20,
+        }),
         allowance: Allowance::Privileged,
     };
     let mut throttle = IoThrottle::new(store.clone());

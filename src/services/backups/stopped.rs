@@ -115,7 +115,7 @@ fn stage_and_write(
     let destination = Destination {
         directory: options.directory,
         passphrase: options.passphrase,
-        live_state_dir: None,
+        manager: None,
         allowance: Allowance::Privileged,
     };
     let mut small_files = backup::read_small_files(dir.path())?;

@@ -15,7 +15,8 @@ use super::{BackupFailure, capture, read_passphrase, require_outside, unix_now, 
 use crate::api::ids::new_id;
 use crate::storage::backup::throttle::IoThrottle;
 use crate::storage::backup::{
-    self, Backup, BackupError, Destination, Passphrase, Progress, SourceInfo, Step,
+    self, Backup, BackupError, Destination, Passphrase, Progress, RESERVE_BYTES, RESERVE_BYTES_MIN,
+    Reserve, SourceInfo, Step,
 };
 use crate::storage::dir::cached::Repairs;
 use crate::storage::dir::files;
@@ -31,6 +32,9 @@ use crate::storage::{StoreError, Table};
 const STAGING_DIR: &str = "backup";
 /// The checkpoint in that directory.
 const CHECKPOINT_DIR: &str = "tables";
+/// The most times that old backups are removed for one new backup. The second time makes up for a
+/// state that has grown since the first.
+const PRUNE_ROUNDS_MAX: usize = 2;
 
 /// The reason for a backup.
 #[derive(Clone, Copy)]
@@ -49,6 +53,15 @@ impl Trigger {
             Trigger::Schedule(_) => Allowance::Unprivileged,
         }
     }
+}
+
+/// The options of one attempt at a backup.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    passphrase: Option<&'a Passphrase>,
+    allowance: Allowance,
+    /// The free space that the manager must keep.
+    reserve_bytes: u64,
 }
 
 /// The part of the backup status that describes the attempts of this process.
@@ -301,32 +314,39 @@ impl Writer {
         }
 
         let passphrase = self.passphrase(worker, passphrase)?;
-        let passphrase = passphrase.as_ref();
-        let written = self.write_once(worker, allowance, passphrase, observe);
+        let mut attempt = Attempt {
+            passphrase: passphrase.as_ref(),
+            allowance,
+            reserve_bytes: RESERVE_BYTES,
+        };
+        let mut written = self.write_once(worker, attempt, observe);
 
         // Only in the configured directory may old backups be removed to make room.
         if self.context.options().directory.as_deref() != Some(worker.directory()) {
             return written;
         }
-
-        match written {
-            Ok(written) => {
-                self.status.lock().pruned_for_space = false;
-                Ok(written)
-            }
-            // Retention runs only after a backup, so a disk that is full of backups would never
-            // get a new one.
-            Err(BackupFailure::Backup(error)) if error.is_disk_full() => {
-                let pruned = self.prune_for_space(worker, allowance, passphrase, observe)?;
-                if pruned.is_empty() {
-                    return Err(error.into());
-                }
-                self.status.lock().pruned_for_space = true;
-                self.directory.require_mounted(worker.directory())?;
-                self.write_once(worker, allowance, passphrase, observe)
-            }
-            Err(error) => Err(error),
+        if written.is_ok() {
+            self.status.lock().pruned_for_space = false;
         }
+
+        // Retention runs only after a backup, so a disk that is full of backups would never get a
+        // new one.
+        for _ in 0..PRUNE_ROUNDS_MAX {
+            let lacks_space =
+                matches!(&written, Err(BackupFailure::Backup(error)) if error.is_disk_full());
+            if !lacks_space || self.prune_for_space(worker, attempt, observe)?.is_empty() {
+                break;
+            }
+            self.status.lock().pruned_for_space = true;
+
+            // The room was made for the backup and the whole reserve. Writes go on meanwhile, and
+            // the reserve has headroom for them. To demand all of it again would fail the backup
+            // for which an older one has just been given up.
+            attempt.reserve_bytes = RESERVE_BYTES_MIN;
+            self.directory.require_mounted(worker.directory())?;
+            written = self.write_once(worker, attempt, observe);
+        }
+        written
     }
 
     /// Returns the passphrase of a backup: the `requested` one, or else the configured one. Blocks.
@@ -357,13 +377,12 @@ impl Writer {
     fn write_once(
         &self,
         worker: &Worker,
-        allowance: Allowance,
-        passphrase: Option<&Passphrase>,
+        attempt: Attempt<'_>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupFailure> {
         let staging = self.staging_root().join(new_id());
         worker.enter(worker.directory());
-        let written = self.write_via_staging(&staging, worker, allowance, passphrase, observe);
+        let written = self.write_via_staging(&staging, worker, attempt, observe);
         self.remove_staging(&staging);
 
         let corruption = match &written {
@@ -385,8 +404,7 @@ impl Writer {
         &self,
         staging: &Path,
         worker: &Worker,
-        allowance: Allowance,
-        passphrase: Option<&Passphrase>,
+        attempt: Attempt<'_>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupFailure> {
         let parts = &self.context.parts;
@@ -395,7 +413,7 @@ impl Writer {
         // Clear away what an interrupted backup has left, before checking for space.
         backup::prepare_directory(directory)?;
         backup::remove_partials(directory, &parts.node_id)?;
-        backup::require_reserve(parts.state_dir.path(), 0)?;
+        backup::require_free(parts.state_dir.path(), attempt.reserve_bytes)?;
 
         let started = Progress {
             step: Step::Checkpoint,
@@ -441,9 +459,12 @@ impl Writer {
         self.directory.require_mounted(directory)?;
         let destination = Destination {
             directory,
-            passphrase,
-            live_state_dir: Some(parts.state_dir.path()),
-            allowance,
+            passphrase: attempt.passphrase,
+            manager: Some(Reserve {
+                state_dir: parts.state_dir.path(),
+                bytes: attempt.reserve_bytes,
+            }),
+            allowance: attempt.allowance,
         };
         Ok(backup::write(
             &destination,
@@ -477,8 +498,7 @@ impl Writer {
     fn prune_for_space(
         &self,
         worker: &Worker,
-        allowance: Allowance,
-        passphrase: Option<&Passphrase>,
+        attempt: Attempt<'_>,
         observe: backup::Observer<'_>,
     ) -> Result<Vec<PathBuf>, BackupError> {
         // The earlier backups may be better than a diverged state, or than a restored one that the
@@ -496,7 +516,8 @@ impl Writer {
         let mirror_device = self.mirror.device();
         let db = self.context.live()?.store.db();
         let state_dir = &self.context.parts.state_dir;
-        let bytes = backup::missing_space(db, state_dir, directory, mirror_device, allowance)?;
+        let bytes =
+            backup::missing_space(db, state_dir, directory, mirror_device, attempt.allowance)?;
 
         // No intact backup is given up for a corrupt database. The disk may have been too full for
         // a checkpoint, so check the files that the checkpoint will have.
@@ -506,8 +527,14 @@ impl Writer {
 
         let node_id = &self.context.parts.node_id;
         let in_use = self.backups_in_use();
-        let pruned =
-            backup::prune_for_space(directory, node_id, bytes, passphrase, &in_use, observe)?;
+        let pruned = backup::prune_for_space(
+            directory,
+            node_id,
+            bytes,
+            attempt.passphrase,
+            &in_use,
+            observe,
+        )?;
         for path in &pruned {
             tracing::warn!(path = %path.display(), "removed old backup for lack of space");
         }

@@ -19,6 +19,9 @@ use crate::storage::external::file::ExternalFile;
 /// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
 /// after a full disk, plus headroom for writes during a backup or a plan.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
+/// The part of [`RESERVE_BYTES`] without that headroom. A backup that has been found to fit goes on
+/// until only this much is free.
+pub(crate) const RESERVE_BYTES_MIN: u64 = 128 << 20;
 
 /// The source of a backup file.
 pub(crate) enum Content<'a> {
@@ -100,7 +103,7 @@ impl Writer<'_> {
             // The manager's disk can fill up even if the backup goes to another one, because
             // the backup's checkpoint pins SST files that would otherwise be deleted.
             if let Some(state_dir) = self.live_state_dir {
-                require_reserve(state_dir, chunk.len() as u64)?;
+                require_free(state_dir, RESERVE_BYTES_MIN + chunk.len() as u64)?;
             }
             file.write_all(&chunk)
                 .map_err(BackupError::io("write", target))?;

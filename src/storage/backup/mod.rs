@@ -43,7 +43,7 @@ pub mod write;
 
 pub use cipher::Passphrase;
 pub use error::BackupError;
-pub(crate) use files::{RESERVE_BYTES, require_reserve};
+pub(crate) use files::{RESERVE_BYTES, RESERVE_BYTES_MIN, require_free, require_reserve};
 pub use manifest::{BackupHeader, Digests, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
@@ -53,7 +53,7 @@ pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{PartialLock, prune_for_space, remove_partials};
-pub use write::{Destination, SourceInfo, prepare_directory, write};
+pub use write::{Destination, Reserve, SourceInfo, prepare_directory, write};
 pub(crate) use write::{missing_space, read_small_files};
 
 /// The default backup directory of a packaged host.

@@ -7,7 +7,9 @@ use std::{fs, io};
 
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
-use super::files::{Content, RESERVE_BYTES, Writer, require_allowed, require_reserve};
+use super::files::{
+    Content, RESERVE_BYTES, RESERVE_BYTES_MIN, Writer, require_allowed, require_free,
+};
 use super::manifest::{self, BackupHeader, Digests, FileEntry, Manifest, Origin};
 use super::name::BackupName;
 use super::paths;
@@ -40,11 +42,17 @@ pub struct Destination<'a> {
     /// The parent directory, which several nodes may share.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
-    /// The state directory of the manager, if it is running. The backup fails rather than use up
-    /// the free space that the manager needs there.
-    pub live_state_dir: Option<&'a Path>,
+    /// The manager, if it is running.
+    pub manager: Option<Reserve<'a>>,
     /// The blocks that the backup may use in `directory`.
     pub allowance: Allowance,
+}
+
+/// The free space that a running manager needs. A backup that would use it up is not begun.
+#[derive(Debug, Clone, Copy)]
+pub struct Reserve<'a> {
+    pub state_dir: &'a Path,
+    pub bytes: u64,
 }
 
 /// The identity and state of the member being backed up.
@@ -197,7 +205,10 @@ fn write_contents(
 
     // Verify the checkpoint before copying it, so that a damaged database does not become a backup.
     let (applied, mut manifest) = verify_checkpoint(source, database, ring, observe)?;
-    let db_files = prepare_checkpoint(database, ring, applied)?;
+    let reserve_bytes = destination
+        .manager
+        .map_or(RESERVE_BYTES, |manager| manager.bytes);
+    let db_files = prepare_checkpoint(database, ring, applied, reserve_bytes)?;
 
     let cipher = destination.passphrase.map(Cipher::create).transpose()?;
     manifest.files = write_files(
@@ -278,7 +289,7 @@ fn write_files(
     let mut writer = Writer {
         root: partial,
         cipher,
-        live_state_dir: destination.live_state_dir,
+        live_state_dir: destination.manager.map(|manager| manager.state_dir),
         files: Vec::new(),
     };
     for file in small_files.iter().filter(|file| !file.bytes.is_empty()) {
@@ -312,6 +323,7 @@ fn prepare_checkpoint(
     database: &Path,
     ring: &DekRing,
     applied: u64,
+    reserve_bytes: u64,
 ) -> Result<Vec<PathBuf>, BackupError> {
     // A writable open flushes the WAL, which has the writes that raced with the checkpoint.
     let options = DbOptions {
@@ -319,7 +331,7 @@ fn prepare_checkpoint(
         ..DbOptions::default()
     };
     let db = Db::open(database, ring, &options)?;
-    drop_deleted_secrets(&db)?;
+    drop_deleted_secrets(&db, reserve_bytes)?;
     drop(db);
 
     // A restore will find no WAL, so check now that the database is complete without one.
@@ -333,10 +345,11 @@ fn prepare_checkpoint(
 }
 
 /// Rewrites the checkpoint's files of secrets and history. RocksDB keeps a deleted value until it
-/// compacts that file, and a backup holds the key to it. Skipped if the disk is too full.
-fn drop_deleted_secrets(db: &Db) -> Result<(), BackupError> {
+/// compacts that file, and a backup holds the key to it. Skipped if that could leave less than
+/// `reserve_bytes` free.
+fn drop_deleted_secrets(db: &Db, reserve_bytes: u64) -> Result<(), BackupError> {
     let tables = db.table_files()?;
-    if let Err(error) = require_reserve(db.path(), object_bytes(&tables)) {
+    if let Err(error) = require_free(db.path(), reserve_bytes + object_bytes(&tables)) {
         tracing::warn!(%error, "backup may hold remains of deleted secrets");
         return Ok(());
     }
@@ -346,20 +359,35 @@ fn drop_deleted_secrets(db: &Db) -> Result<(), BackupError> {
     Ok(db.rewrite(ColumnFamily::Obj, &start[..]..&end[..])?)
 }
 
-/// Fails early if the backup cannot fit.
+/// Fails early if a backup of `bytes` cannot fit. Its checkpoint already exists.
 fn require_space(
     destination: &Destination<'_>,
     partial: &Path,
-    mut needed: u64,
+    bytes: u64,
 ) -> Result<(), BackupError> {
-    if let Some(state_dir) = destination.live_state_dir {
-        if device_of(state_dir)? == device_of(partial)? {
-            needed = needed.saturating_add(RESERVE_BYTES);
-        } else {
-            require_reserve(state_dir, 0)?;
-        }
-    }
+    let needed = needed_space(destination.manager, partial, bytes, 0)?;
     require_allowed(destination.directory, needed, destination.allowance)
+}
+
+/// Returns the free space that `directory` needs for a backup, and for a checkpoint that has yet to
+/// be taken. Fails if the manager is on another disk that is too full.
+fn needed_space(
+    manager: Option<Reserve<'_>>,
+    directory: &Path,
+    backup_bytes: u64,
+    checkpoint_bytes: u64,
+) -> Result<u64, BackupError> {
+    let Some(manager) = manager else {
+        return Ok(backup_bytes);
+    };
+    if device_of(manager.state_dir)? == device_of(directory)? {
+        Ok(backup_bytes
+            .saturating_add(checkpoint_bytes)
+            .saturating_add(manager.bytes))
+    } else {
+        require_free(manager.state_dir, manager.bytes)?;
+        Ok(backup_bytes)
+    }
 }
 
 /// Estimates how many bytes must be freed in `directory` for a backup of the live database `db`.
@@ -372,24 +400,25 @@ pub(crate) fn missing_space(
     mirror_device: Option<u64>,
     allowance: Allowance,
 ) -> Result<u64, BackupError> {
-    let tables = db.table_files()?;
+    let table_bytes: u64 = db.table_files()?.iter().map(|file| file.bytes).sum();
     let wal_bytes = files::total_file_bytes(db.path(), ".log");
-    let table_bytes: u64 = tables.iter().map(|file| file.bytes).sum();
     let backup_bytes = table_bytes + wal_bytes + METADATA_BYTES;
     // A directory that hangs must not keep the database open.
     drop(db);
 
-    let device = device_of(directory)?;
-    let mut needed = backup_bytes;
-    if device_of(dir.path())? == device {
-        // The checkpoint is on this disk too, and `drop_deleted_secrets` rewrites a part of it.
-        needed += RESERVE_BYTES + object_bytes(&tables) + wal_bytes;
-    } else {
-        require_reserve(dir.path(), 0)?;
-    }
+    // A checkpoint begins as hard links, but can come to take as much space as the backup: it keeps
+    // the files that the live database compacts away, and `drop_deleted_secrets` rewrites others.
+    // That space is soon free again, so half of the reserve's headroom counts towards it. The other
+    // half is left for writes.
+    let checkpoint_bytes = backup_bytes.saturating_sub((RESERVE_BYTES - RESERVE_BYTES_MIN) / 2);
+    let manager = Reserve {
+        state_dir: dir.path(),
+        bytes: RESERVE_BYTES,
+    };
+    let mut needed = needed_space(Some(manager), directory, backup_bytes, checkpoint_bytes)?;
 
     // The copy in Docker's directory is written once the checkpoint is gone.
-    if mirror_device == Some(device) {
+    if mirror_device == Some(device_of(directory)?) {
         needed = needed.max(2 * backup_bytes + RESERVE_BYTES);
     }
 
@@ -486,6 +515,13 @@ mod tests {
     use super::*;
     use crate::storage::testutil::{FullDisk, TestStore, ring};
 
+    fn reserve(state_dir: &Path) -> Reserve<'_> {
+        Reserve {
+            state_dir,
+            bytes: RESERVE_BYTES,
+        }
+    }
+
     #[test]
     fn checkpoint_that_lacks_a_write_is_not_backed_up() {
         let store = TestStore::new();
@@ -493,7 +529,8 @@ mod tests {
         let checkpoint = temp.path().join("1");
         store.checkpoint(&checkpoint).unwrap();
 
-        let error = prepare_checkpoint(&checkpoint, &ring(), store.applied() + 1).unwrap_err();
+        let error = prepare_checkpoint(&checkpoint, &ring(), store.applied() + 1, RESERVE_BYTES)
+            .unwrap_err();
         assert!(
             matches!(error, BackupError::Db(DbError::LostWrites(_))),
             "{error}"
@@ -563,7 +600,7 @@ mod tests {
             let destination = Destination {
                 directory,
                 passphrase: None,
-                live_state_dir,
+                manager: live_state_dir.map(reserve),
                 allowance: Allowance::Privileged,
             };
             let before = require_space(&destination, directory, 1);
@@ -595,7 +632,7 @@ mod tests {
         let destination = Destination {
             directory,
             passphrase: None,
-            live_state_dir: Some(directory),
+            manager: Some(reserve(directory)),
             allowance: Allowance::Privileged,
         };
         require_space(&destination, directory, 1).unwrap();

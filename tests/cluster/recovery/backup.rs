@@ -788,6 +788,46 @@ fn oldest_scheduled_backups_make_room_for_a_new_one() {
     });
 }
 
+/// The manager's own writes take some of the room before the new backup can use it.
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn backup_for_which_room_was_made_succeeds_although_the_disk_fills_further() {
+    let mut node = Swarmd::prepare(&["--backup-interval=0s"]);
+    let Some(disk) = SmallDisk::mount(node.dir.path(), "1g") else {
+        return;
+    };
+    let backups = node.dir.path().join("backups");
+    node.flags
+        .push(format!("--backup-dir={}", backups.display()));
+    node.hold_at("backup::after_checkpoint");
+    node.release();
+    node.start_and_wait_ready();
+
+    // Only the oldest of these may be removed, and that frees enough.
+    let paths = [(); 3].map(|()| {
+        let path = PathBuf::from(create_backup(&node, &backups)["path"].as_str().unwrap());
+        std::fs::write(path.join("SCHEDULED"), vec![1; 30 << 20]).unwrap();
+        path
+    });
+    disk.resize_leaving_free(250 << 20);
+
+    node.hold();
+    std::thread::scope(|scope| {
+        let socket = node.socket();
+        let client = scope.spawn(move || swarmctl(&socket, &["backup", "create"]));
+        wait_for("the checkpoint is taken", TIMEOUT, || {
+            let is_taken = !paths[0].exists() && node.state_dir().join("raft/backup").exists();
+            is_taken.then_some(()).ok_or(String::new())
+        });
+        disk.resize_leaving_free(251 << 20);
+        node.release();
+        crate::harness::stdout(client.join().unwrap()).unwrap();
+    });
+
+    assert_eq!(std::fs::read_dir(&backups).unwrap().count(), 3);
+    node.kill();
+}
+
 #[test]
 fn no_backup_makes_room_for_one_of_a_damaged_database() {
     let mut node = Swarmd::prepare(&["--backup-interval=0s"]);

@@ -92,7 +92,7 @@ fn back_up(
     let destination = Destination {
         directory,
         passphrase,
-        live_state_dir: None,
+        manager: None,
         allowance: Allowance::Privileged,
     };
     write(
@@ -178,7 +178,7 @@ fn checkpoint_that_is_behind_the_store_is_not_backed_up() {
     let destination = Destination {
         directory: temp.path(),
         passphrase: None,
-        live_state_dir: None,
+        manager: None,
         allowance: Allowance::Privileged,
     };
     let source = SourceInfo {
@@ -289,7 +289,7 @@ async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
     let destination = Destination {
         directory: &directory,
         passphrase: None,
-        live_state_dir: None,
+        manager: None,
         allowance: Allowance::Privileged,
     };
     let backup = write(
@@ -615,7 +615,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
     let destination = Destination {
         directory: temp.path(),
         passphrase: None,
-        live_state_dir: None,
+        manager: None,
         allowance: Allowance::Privileged,
     };
     for cancel_at in [Step::Writing, Step::Verifying] {
