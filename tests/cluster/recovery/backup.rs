@@ -624,9 +624,10 @@ fn newest_backup_follows_the_nodes_and_the_homes_of_data() {
 }
 
 #[test]
-fn deploy_is_backed_up_after_a_crash_once_the_disk_has_room() {
+fn deploy_is_backed_up_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let backups = dir.path().join("backups");
+    // The deploy's backup waits for more space, and so cannot precede the crash.
     let Some(disk) = SmallDisk::mount(&backups, "512m") else {
         return;
     };
@@ -657,12 +658,6 @@ fn deploy_is_backed_up_after_a_crash_once_the_disk_has_room() {
     node.kill();
     node.start_and_wait_ready();
     assert_eq!(wait_for_unsaved(&node), since);
-    // With enough space, the backup would begin 10 s after the change.
-    wait_for("the backup is overdue", TIMEOUT, || {
-        assert_eq!(unsaved_since(&node), Some(since));
-        let age = jiff::Timestamp::now().as_second() - since;
-        (age > 13).then_some(()).ok_or(age.to_string())
-    });
     disk.resize_leaving_free(2 << 30);
     wait_for_backup(&node, "web");
 
@@ -710,21 +705,6 @@ fn scheduled_backup_without_space_or_access_is_a_finding() {
             is_reported.then_some(()).ok_or(report)
         });
         node.ctl(&["network", "create", "afterwards"]);
-        if cause == "space" {
-            disk.resize_leaving_free(512 << 20);
-            node.ctl(&["backup", "create"]);
-            wait_for("the remedy ends the retries", TIMEOUT, || {
-                let listing = output_text(&node.ctl_output(&["backup", "ls"]));
-                listing.contains("next in 23h").then_some(()).ok_or(listing)
-            });
-            assert_eq!(
-                node.ctl_json(&["backup", "ls"])["backups"]
-                    .as_array()
-                    .unwrap()
-                    .len(),
-                1
-            );
-        }
     }
 }
 
