@@ -4,7 +4,7 @@
 //! LOCK                       lock file with the process ID of the last writer
 //! certificates/              root CA certificate, node certificate, node key
 //! state.json                 known managers
-//! node.json                  node settings given through the Docker API
+//! node.json                  node settings given through the Docker API, and the mount of backups
 //! raft/FORMAT                format version of everything under raft/
 //! raft/MARK                  watermark: how far the log is known to be durable
 //! raft/BALLAST               disk space held for a start on a full disk
