@@ -33,7 +33,7 @@ use crate::identity::UnlockKey;
 use crate::identity::auth::authorize::Authorizer;
 use crate::raft::membership::start_mode::{RecoveryRequest, StartError};
 use crate::raft::transport::handshake::PeerDirectory;
-use crate::raft::{Handle, QuorumStatus, RaftError};
+use crate::raft::{Handle, MemberView, QuorumStatus, RaftError, Status, contact};
 use crate::runtime::TaskSet;
 use crate::services::bootstrap::BootstrapConfig;
 use crate::services::model::engine_key;
@@ -63,6 +63,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A running manager.
 pub struct Manager {
     member: Handle,
+    /// The time at which the member started.
+    started_at: Instant,
     store: Store,
     proxy: Arc<Proxy>,
     reader: Arc<DirectReader>,
@@ -81,7 +83,6 @@ impl Manager {
         config: ManagerConfig,
         request: Option<RecoveryRequest>,
     ) -> Result<Manager, ManagerError> {
-        let started_at = Instant::now();
         let unlock_key = initial_unlock_key(&config)?;
 
         // Bind first, so that a busy socket fails the start before the group admits this member.
@@ -91,7 +92,7 @@ impl Manager {
 
         let mut tasks = TaskSet::default();
         let mut slow_tasks = TaskSet::default();
-        let services = Services::start(&config, &started, started_at, &mut tasks);
+        let services = Services::start(&config, &started, &mut tasks);
         let member = started.member;
         let store = started.store;
         let directory = started.directory;
@@ -187,6 +188,7 @@ impl Manager {
 
         Ok(Manager {
             member,
+            started_at: services.admin.diagnostics.started,
             store,
             proxy,
             reader,
@@ -281,12 +283,8 @@ impl Manager {
     /// Warns if stopping costs the group its quorum. The manager stops regardless, because the host
     /// may be shutting down.
     fn warn_if_quorum_lost(&self) {
-        let status = self.member.status();
-        let voters = status.members.iter().filter(|member| !member.learner);
-        let stays_up = voters.map(|voter| voter.reachable && voter.raft_id != status.raft_id);
-        let remaining = QuorumStatus::of(stays_up);
-
-        if remaining.voters > 1 && !remaining.has_quorum() {
+        let uptime = self.started_at.elapsed();
+        if let Some(remaining) = quorum_lost_by_stop(&self.member.status(), uptime) {
             tracing::warn!("stopping this manager loses the quorum ({remaining})");
         }
     }
@@ -310,6 +308,19 @@ impl Manager {
         self.store.close();
         Ok(exit_status?)
     }
+}
+
+/// Returns the voters that remain if the group has a quorum with this member, and none without it.
+/// A demoted member is no voter, and the only manager leaves no group behind.
+fn quorum_lost_by_stop(status: &Status, uptime: Duration) -> Option<QuorumStatus> {
+    let voters = status.members.iter().filter(|member| !member.learner);
+    let is_own = |voter: &MemberView| voter.raft_id == status.raft_id;
+    let may_run =
+        |voter: &MemberView| voter.reachable || (uptime < contact::START_PERIOD && !voter.stopped);
+
+    let before = QuorumStatus::of(voters.clone().map(may_run));
+    let after = QuorumStatus::of(voters.map(|voter| may_run(voter) && !is_own(voter)));
+    (before.voters > 1 && before.has_quorum() && !after.has_quorum()).then_some(after)
 }
 
 /// Returns the unlock key for a new cluster with autolock: the one that already protects the key

@@ -87,11 +87,10 @@ pub(super) struct Services {
 
 impl Services {
     /// Creates the services, and starts those that run regardless of leadership. They stop with
-    /// `tasks`. `started_at` is the process's start time.
+    /// `tasks`.
     pub(super) fn start(
         config: &ManagerConfig,
         started: &StartedMember,
-        started_at: Instant,
         tasks: &mut TaskSet,
     ) -> Services {
         let StartedMember { member, store, .. } = started;
@@ -110,7 +109,7 @@ impl Services {
         }
 
         // Create the parts that several services share.
-        let admin = start_admin(config, started, started_at, tasks);
+        let admin = start_admin(config, started, tasks);
         let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
         let dispatcher = start_dispatcher(config, started, managers, tasks);
@@ -362,7 +361,6 @@ fn start_dispatcher(
 fn start_admin(
     config: &ManagerConfig,
     started: &StartedMember,
-    started_at: Instant,
     tasks: &mut TaskSet,
 ) -> AdminService {
     let StartedMember { member, store, .. } = started;
@@ -391,6 +389,7 @@ fn start_admin(
     };
 
     let diagnostics = Diagnostics {
+        started: Instant::now(),
         member: member.clone(),
         store: store.clone(),
         peers: started.directory.clone(),
@@ -403,7 +402,6 @@ fn start_admin(
     AdminService {
         node_id: credentials.node_id().to_owned(),
         cluster_id: credentials.cluster_id().to_owned(),
-        started: started_at,
         state_dir: config.state_dir.path().to_owned(),
         store: store.clone(),
         dek_rotator,

@@ -49,6 +49,7 @@ pub use handle::{Handle, Status};
 pub(crate) use handle::{Leadership, MemberView};
 pub use membership::bootstrap::bootstrap;
 pub(crate) use membership::bootstrap::new_raft_id;
+pub use membership::contact;
 pub(crate) use membership::recovery::ForceError;
 pub use membership::recovery::{ForcePlan, is_diverged, is_incomplete};
 pub use membership::start_mode::RecoveryRequest;

@@ -220,3 +220,35 @@ async fn update_cluster(store: &Store, change: impl FnOnce(&mut Cluster) + Send)
     };
     store.update(update).await.unwrap();
 }
+
+#[test]
+fn stop_warns_only_if_it_costs_the_quorum() {
+    use crate::raft::{MemberView, Status};
+
+    // A member is this manager (`m`), reachable (`r`), silent (`?`) or stopped (`-`).
+    for (case, members, uptime_secs, warns) in [
+        ("one of three", "mrr", 60, false),
+        ("one of two", "mr", 60, true),
+        ("another is stopped", "mr-", 0, true),
+        ("another is silent", "mr?", 60, true),
+        ("just started", "m??", 0, false),
+        ("lost before", "m--", 60, false),
+        ("demoted", "??", 60, false),
+        ("the only one", "m", 60, false),
+    ] {
+        let member = |(kind, raft_id)| MemberView {
+            raft_id: if kind == 'm' { 9 } else { raft_id },
+            reachable: matches!(kind, 'm' | 'r'),
+            stopped: kind == '-',
+            ..Default::default()
+        };
+        let status = Status {
+            raft_id: 9,
+            members: members.chars().zip(1..).map(member).collect(),
+            ..Default::default()
+        };
+        let uptime = std::time::Duration::from_secs(uptime_secs);
+        let remaining = super::quorum_lost_by_stop(&status, uptime);
+        assert_eq!(remaining.is_some(), warns, "{case}");
+    }
+}

@@ -1,6 +1,6 @@
 //! The work of a new leader.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -159,7 +159,7 @@ fn leader_begins_to_compare_the_states_within_two_minutes() {
         // Take the service from a real manager, but give it two members to compare.
         let store = TestStore::new();
         let mut tasks = TaskSet::default();
-        let mut services = Services::start(&config, &started, Instant::now(), &mut tasks);
+        let mut services = Services::start(&config, &started, &mut tasks);
         services.admin.consistency = ConsistencyCheck::new(
             FakeGroup::of(&[true, true]),
             host.security.clone(),

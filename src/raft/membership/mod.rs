@@ -4,6 +4,7 @@
 
 pub(crate) mod bootstrap;
 pub(super) mod conf_change;
+pub mod contact;
 pub(crate) mod epoch;
 pub(crate) mod fence;
 pub(super) mod learners;

@@ -524,6 +524,7 @@ async fn status_of_a_follower_has_the_faults_that_its_peers_report() {
 
     let store = TestStore::new();
     let diagnostics = Diagnostics {
+        started: std::time::Instant::now(),
         member: member.clone(),
         store: store.store(),
         peers: Arc::default(),

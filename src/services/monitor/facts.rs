@@ -8,7 +8,7 @@ use crate::api::admin::{
     ConsistencyReport, HostFacts, ManagerFacts, MemberStatus, NetworkUsage, NotifyStatus,
     StatusResponse, Validity,
 };
-use crate::raft::QuorumStatus;
+use crate::raft::{QuorumStatus, contact};
 use crate::services::rpc::admin::consistency::Comparison;
 
 /// The state of the cluster as seen by one manager.
@@ -71,6 +71,16 @@ impl From<ManagerFacts> for Manager {
 }
 
 impl Manager {
+    /// Returns whether pairing fails only because the Engine may still be starting. At boot, Docker
+    /// and `swarmd` start in any order. A failure with a known remedy does not end by itself.
+    pub(crate) fn awaits_engine(&self) -> bool {
+        let host = &self.host;
+        contact::has_just_started(&self.status)
+            && !host.pairing_error.is_empty()
+            && host.pairing_command.is_none()
+            && host.missing_data_root.is_none()
+    }
+
     /// Returns the seconds since the latest complete backup began.
     pub(crate) fn backup_age_secs(&self) -> Option<i64> {
         let last = self.status.backups.as_ref()?.last_unix_seconds;
@@ -112,6 +122,31 @@ impl Facts {
     /// Returns the leader's view of the raft group if it is known, or else the local one.
     pub(crate) fn raft_status(&self) -> &StatusResponse {
         &self.leader().unwrap_or(&self.local).status
+    }
+
+    /// Returns whether `manager` has just started, and is not yet in contact with its Engine and
+    /// with all other managers, in both directions.
+    pub(crate) fn is_starting(&self, manager: &Manager) -> bool {
+        let status = &manager.status;
+        let mut views = self.managers().flat_map(|other| &other.status.members);
+        let is_missed = views.any(|view| view.raft_id == status.raft_id && !view.reachable);
+
+        contact::is_starting(status)
+            || (contact::has_just_started(status) && is_missed)
+            || manager.awaits_engine()
+    }
+
+    /// Returns whether it is too early to call `member`, from the `status` of some manager,
+    /// unreachable, because one of the two is starting or joining.
+    pub(crate) fn is_contact_pending(
+        &self,
+        status: &StatusResponse,
+        member: &MemberStatus,
+    ) -> bool {
+        let target = self.manager(&member.node_id);
+        contact::is_awaited(status, member)
+            || contact::is_joining(status)
+            || target.is_some_and(|target| contact::has_just_started(&target.status))
     }
 
     /// Returns whether a leader has a quorum. If not, the store no longer follows the cluster.

@@ -38,6 +38,10 @@ pub(super) enum Kind {
     /// Warning. Another manager waits for its unlock key.
     #[strum(serialize = "manager_unreachable")]
     PeerLocked,
+    /// Warning. This manager is still joining. Or a manager has run for less than 12 s, and is not
+    /// yet in contact with the others or its Engine; doctor waits for that.
+    #[strum(serialize = "manager_unhealthy")]
+    ManagerStarting,
     /// Warning. A manager waits for disk space.
     #[strum(serialize = "manager_unhealthy")]
     DiskFull,
@@ -264,6 +268,7 @@ mod tests {
                 "doctor_reports_lost_quorum_locked_manager_and_expiring_certificate",
             ),
             Kind::ManagerUnreachable | Kind::EngineDown => Run(HOSTS, "stopped_units"),
+            Kind::ManagerStarting => NoCommand("it ends by itself"),
             Kind::DiskFull | Kind::LowDisk => NoCommand("the operator chooses what to delete"),
             Kind::StorageFault => NoCommand("it may pass, or the disk needs repair"),
             Kind::Untrusted => NoCommand("the operator must find the side that is outdated"),

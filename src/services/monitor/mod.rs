@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -48,6 +49,7 @@ use crate::api::types::Network;
 use crate::api::{network, time};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::{claimed_subject, connect_manager};
+use crate::raft::contact;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::cluster::default_cluster;
 use crate::services::rpc::admin::AdminService;
@@ -71,6 +73,8 @@ use workload::WorkloadFacts;
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest that the lookup of plugins delays a manager's facts.
 const PLUGINS_TIMEOUT: Duration = Duration::from_millis(700);
+/// The interval at which a diagnosis checks again while a manager is starting.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The components of a running manager that facts are read from.
 pub(crate) struct FactSources {
@@ -249,6 +253,20 @@ impl Collector {
         facts
     }
 
+    /// Like [`Collector::cluster_facts`], but waits while a manager is starting. The wait has a
+    /// limit of its own, because managers may start one after another.
+    async fn settled_facts(&self) -> Facts {
+        let deadline = Instant::now() + contact::START_PERIOD;
+        loop {
+            let is_last_attempt = Instant::now() >= deadline;
+            let facts = self.cluster_facts().await;
+            if is_last_attempt || !facts.managers().any(|manager| facts.is_starting(manager)) {
+                return facts;
+            }
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns this manager's metrics in the text format of Prometheus.
     async fn metrics(&self) -> prometheus::Result<String> {
         let gauges = gauges::Gauges::new(&self.local_facts().await)?;
@@ -397,7 +415,7 @@ impl Monitoring for Collector {
                 .unwrap_or_else(|error| format!("# {error}"));
         }
 
-        let facts = self.cluster_facts().await;
+        let facts = self.settled_facts().await;
         let unchecked = facts
             .raft_status()
             .members

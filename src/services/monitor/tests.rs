@@ -175,6 +175,102 @@ fn no_leader_error_names_the_missing_managers_and_one_remedy() {
     );
 }
 
+/// Returns the status of `m1`, which has run for `uptime_seconds` and has reached no other manager.
+fn silent_peers(uptime_seconds: u64) -> StatusResponse {
+    let mut status = without_quorum();
+    (status.raft_id, status.node_id) = (1, "m1".into());
+    status.uptime_seconds = uptime_seconds;
+    for member in &mut status.members {
+        member.stopped = false;
+    }
+    status
+}
+
+#[test]
+fn recovery_is_advised_only_by_a_voter_that_has_waited_for_its_peers() {
+    type Change = fn(&mut StatusResponse);
+    const WAIT: &str = "warning manager_unhealthy";
+    let cases: [(&str, u64, Change, &str); 7] = [
+        ("just started", 0, |_| {}, WAIT),
+        ("still silent", 11, |_| {}, WAIT),
+        ("silent for good", 12, |_| {}, "critical manager_cut_off"),
+        (
+            "both refuse",
+            0,
+            |status| {
+                status.members[1..]
+                    .iter_mut()
+                    .for_each(|it| it.stopped = true)
+            },
+            "critical quorum_lost",
+        ),
+        ("empty log", 600, |status| status.members.clear(), WAIT),
+        ("catching up", 600, |status| status.raft_id = 4, WAIT),
+        (
+            "learner",
+            600,
+            |status| status.members[0].learner = true,
+            WAIT,
+        ),
+    ];
+
+    for (case, uptime_seconds, change, expected) in cases {
+        let mut status = silent_peers(uptime_seconds);
+        change(&mut status);
+        let error = checks::explain_no_leader(status.clone());
+        let found = findings(|facts| facts.local.status = status);
+        if expected == WAIT {
+            assert_eq!(found, WAIT, "{case}");
+            assert!(
+                !error.contains("recover") && !error.contains("reachable"),
+                "{error}"
+            );
+        } else {
+            assert!(found.starts_with(expected), "{case}: {found}");
+            assert!(error.contains("cluster recover"), "{case}: {error}");
+        }
+    }
+}
+
+#[test]
+fn manager_that_has_just_started_is_not_blamed_for_missing_contacts() {
+    // `m2` has restarted. Each change is a contact that is missing, with the finding if that lasts.
+    type Change = fn(&mut Facts);
+    let cases: [(Change, &str); 4] = [
+        (
+            |facts| facts.peers[0].status.members[2].reachable = false,
+            "warning manager_unreachable",
+        ),
+        (
+            |facts| facts.local.status.members[1].reachable = false,
+            "warning manager_unreachable",
+        ),
+        (
+            |facts| {
+                let member = &mut facts.local.status.members[1];
+                (member.reachable, member.stopped) = (false, true);
+            },
+            "warning manager_unreachable",
+        ),
+        (
+            |facts| facts.peers[0].host.pairing_error = "connection refused".into(),
+            "critical pairing_failed",
+        ),
+    ];
+
+    for (change, lasting) in cases {
+        for (uptime_seconds, expected) in [(1, "warning manager_unhealthy"), (12, lasting)] {
+            let found = findings(|facts| {
+                let mut peer = healthy_peer();
+                (peer.status.raft_id, peer.status.uptime_seconds) = (2, uptime_seconds);
+                facts.peers.push(peer);
+                change(facts);
+            });
+            assert_eq!(found, expected);
+        }
+    }
+}
+
 #[test]
 fn forced_recovery_is_not_advised_while_the_quorum_may_return() {
     let advice = |change: fn(&mut StatusResponse)| {

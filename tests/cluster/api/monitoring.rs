@@ -8,10 +8,14 @@ use serde_json::Value;
 use swarm_manager::api::types::ListServiceStatusesRequest;
 
 use super::remedies::{commands, follow, run};
-use crate::harness::members::{PROCESS_EXECUTOR, id_of, kill_together, wait_converged};
+use crate::harness::members::{
+    PROCESS_EXECUTOR, id_of, kill_together, start_managers, status, wait_converged,
+};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, failure_stderr, free_port, wait_for};
+use crate::harness::{
+    DAY_SECS, TIMEOUT, assert_contains, failure_stderr, free_port, output_text, wait_for,
+};
 use crate::security::autolock::{enable_autolock, write_unlock_key};
 
 /// The exit codes of `swarmctl doctor`.
@@ -258,7 +262,7 @@ fn doctor_reports_backups_that_are_damaged_later() {
     std::fs::write(truncated.path.join("raft/db/1/CURRENT"), "").unwrap();
     std::fs::remove_file(no_manifest.path.join("BACKUP")).unwrap();
     wait_for("doctor reports both backups", TIMEOUT, || {
-        let report = crate::harness::output_text(&node.ctl_output(&["doctor"]));
+        let report = output_text(&node.ctl_output(&["doctor"]));
         if report.contains("2 backups on") {
             Ok(())
         } else {
@@ -593,4 +597,27 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
     // Setting the default period again logs the previous one, which shows that 30 s survived.
     ctl(&node, "cluster update --dispatcher-heartbeat 5s");
     node.wait_line("resets the heartbeat period previous=30s");
+}
+
+/// Frozen peers are silent, like hosts without power, so their manager waits for them at first.
+#[test]
+fn lost_quorum_is_reported_within_20_s_of_a_start() {
+    let mut nodes = start_managers(3);
+    nodes.iter().for_each(Swarmd::freeze);
+    nodes[0].kill();
+    nodes[0].start_and_wait_for_socket();
+    let node = &nodes[0];
+
+    // The first call already has the answer. The time is the manager's own, because a loaded
+    // machine may be slow to start the programs.
+    let doctor = node.ctl_output(&["doctor", "--quiet"]);
+    let uptime = status(node)["uptimeSeconds"].as_u64().unwrap();
+    assert_eq!(doctor.status.code(), Some(EXIT_CRITICAL), "{doctor:?}");
+    assert!(uptime < 20, "reported after {uptime} s");
+
+    let error = failure_stderr(&node.ctl_output(&["node", "ls"]));
+    for text in [output_text(&doctor), ctl(node, "cluster status"), error] {
+        assert_contains(&text, "1 of 3 reachable, 2 needed");
+        assert_contains(&text, "swarmctl cluster recover");
+    }
 }

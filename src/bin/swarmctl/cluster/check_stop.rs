@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
 use swarm_manager::cli::connect::control_socket;
-use swarm_manager::raft::{QuorumStatus, is_healthy};
+use swarm_manager::raft::{QuorumStatus, contact, is_healthy};
 
 const UNKNOWN: &str = "cannot tell whether the cluster needs this manager";
 
@@ -36,6 +36,11 @@ fn check(status: &StatusResponse) -> anyhow::Result<()> {
     if !is_voter || status.fenced || QuorumStatus::of(stay_up).has_quorum() {
         return Ok(());
     }
+
+    ensure!(
+        !contact::is_starting(status),
+        "{UNKNOWN}: it is starting; try again in a few seconds"
+    );
 
     // Name what must happen before a demotion can succeed.
     let quorum = QuorumStatus::from(status);

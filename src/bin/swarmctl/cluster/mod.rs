@@ -31,7 +31,7 @@ use swarm_manager::cli::output::{
     print_text_or_message,
 };
 use swarm_manager::cli::units::{format_duration, parse_duration};
-use swarm_manager::raft::{QuorumStatus, failure_tolerance};
+use swarm_manager::raft::{QuorumStatus, contact, failure_tolerance};
 use swarm_manager::services::monitor::evaluate_status;
 use token::TokenRole;
 
@@ -343,6 +343,13 @@ fn optional_fields(status: &StatusResponse) -> Vec<(&'static str, String)> {
 
 /// Describes the quorum, and how many more failures it would survive.
 fn managers_text(status: &StatusResponse) -> String {
+    if contact::is_joining(status) {
+        return "unknown until this manager has joined".to_owned();
+    }
+    if contact::is_starting(status) {
+        return "unknown until this manager has heard from the others".to_owned();
+    }
+
     let quorum = QuorumStatus::from(status);
     match failure_tolerance(status) {
         ..0 => format!("{quorum}; too few are healthy"),
@@ -400,6 +407,14 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
             "-".to_owned()
         }
     };
+    let reachable = if member.reachable {
+        "yes"
+    } else if contact::is_awaited(status, member) {
+        "unknown"
+    } else {
+        "no"
+    };
+
     cells![
         format!("{:x}", member.raft_id),
         member.host_id,
@@ -410,7 +425,7 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
             version => version,
         },
         if member.leader { "yes" } else { "" },
-        if member.reachable { "yes" } else { "no" },
+        reachable,
         if_leader(member.match_index),
         if_leader(status.last_index.saturating_sub(member.match_index)),
     ]
@@ -643,6 +658,17 @@ mod tests {
         let text = status_text(&status);
         let line = "Upgrade:    in progress: 0.1.0 on n2; 0.2.0 on n1; feature level 1";
         assert!(text.contains(line), "{text}");
+    }
+
+    #[test]
+    fn starting_manager_counts_silent_peers_neither_way() {
+        let mut status = status(&[true, false, false], None);
+        status.raft_id = 1;
+        let text = status_text(&status);
+        assert!(text.contains("is starting"), "{text}");
+        for part in ["reachable", "too few", " no ", "CRITICAL", "recover"] {
+            assert!(!text.contains(part), "{part}: {text}");
+        }
     }
 
     #[test]

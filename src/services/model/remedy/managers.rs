@@ -26,6 +26,8 @@ pub enum ManagerRemedy {
     FindCauseOfElections,
     #[strum(to_string = "to tolerate longer stalls, raise `raft-tick` on all managers")]
     LengthenTick,
+    #[strum(to_string = "wait and try again; if that lasts, read `journalctl -u swarmd` there")]
+    AwaitStart,
     #[strum(to_string = "start the missing managers")]
     StartMissing,
     #[strum(to_string = "if they are lost for good, run `swarmctl cluster recover`")]

@@ -3,6 +3,7 @@
 use super::{CLUSTER, Checks, critical_if};
 use crate::api::admin::{Fault, MemberStatus, StatusResponse};
 use crate::api::findings::Severity::{Critical, Warning};
+use crate::raft::contact::{self, is_silent};
 use crate::raft::{QuorumStatus, RECENT_MINUTES, Voter, check_removal};
 use crate::services::model::remedy::{ManagerRemedy, Rejoin, Remedy};
 use crate::services::monitor::facts::Manager;
@@ -16,6 +17,10 @@ const EXTRA_ELECTIONS_MAX: usize = 1;
 /// Time after which a demotion counts as deferred although enough managers are reachable. It
 /// normally takes less than a second.
 const DEMOTION_SECS_MAX: i64 = 5;
+/// The same with autolock, where the host's Engine must first get a new key.
+const AUTOLOCK_DEMOTION_SECS_MAX: i64 = 30;
+
+const JOINING: &str = "this manager has no vote, because it is still joining or has been demoted";
 
 /// Returns true if this manager's data is damaged, and the healthy managers are a quorum. After a
 /// return to a VM snapshot, for example, this manager ignores the leader that the others have.
@@ -35,11 +40,49 @@ fn has_quorum_without_diverged(checks: &Checks<'_>) -> bool {
     QuorumStatus::of(counted).has_quorum()
 }
 
+/// Returns why this manager cannot tell yet whether the others have a leader, if that is so.
+fn reason_to_wait(status: &StatusResponse) -> Option<&'static str> {
+    let voters = status.members.iter().filter(|member| !member.learner);
+    let may_have_quorum = QuorumStatus::of(voters.map(|voter| !voter.stopped)).has_quorum();
+
+    if contact::is_joining(status) {
+        Some(JOINING)
+    } else if contact::is_starting(status) && may_have_quorum {
+        Some("this manager is starting, and has not heard from all other managers yet")
+    } else {
+        None
+    }
+}
+
+/// Reports the managers about which other checks hold back their findings. Without this finding,
+/// `doctor --quiet` would pass on a cluster that it could not check.
+pub(super) fn check_start(checks: &mut Checks<'_>, manager: &Manager) {
+    let facts = checks.facts;
+    let name = facts.node_name(&manager.status.node_id);
+    let is_local = manager.status.node_id == facts.local.status.node_id;
+
+    // Another manager that joins is a learner, on which nothing depends yet.
+    let message = if is_local && contact::is_joining(&manager.status) {
+        JOINING.to_owned()
+    } else if facts.is_starting(manager) {
+        format!("manager {name} is starting, and cannot be checked yet")
+    } else {
+        return;
+    };
+    let fix = [ManagerRemedy::AwaitStart];
+    checks.add(Kind::ManagerStarting, Warning, name, message, fix);
+}
+
 /// Returns the cause of a missing leader, and the remedies.
 pub(super) fn no_leader(checks: &Checks<'_>) -> (Kind, String, Vec<ManagerRemedy>) {
     use ManagerRemedy::{CheckLink, CompareStatuses, Recover, StartMissing};
 
     let raft = checks.facts.raft_status();
+    if let Some(cause) = reason_to_wait(raft) {
+        let fix = checks.obstacle_fix.clone();
+        let fix = fix.unwrap_or_else(|| vec![ManagerRemedy::AwaitStart]);
+        return (Kind::ManagerStarting, cause.to_owned(), fix);
+    }
     if is_left_out(checks)
         && let Some(fix) = checks.obstacle_fix.clone()
     {
@@ -105,7 +148,7 @@ pub(super) fn check_quorum(checks: &mut Checks<'_>) {
     let has_leader = facts
         .managers()
         .any(|manager| manager.status.leader_raft_id != 0);
-    if quorum.voters > 0 && !has_leader && !is_electing {
+    if quorum.voters > 0 && !has_leader && !is_electing && reason_to_wait(raft).is_none() {
         let (kind, message, fix) = no_leader(checks);
         checks.add(kind, Critical, CLUSTER, message, fix);
     }
@@ -124,7 +167,8 @@ fn is_beyond_broken_link(checks: &Checks<'_>, member: &MemberStatus) -> bool {
 pub(super) fn check_links(checks: &mut Checks<'_>, status: &StatusResponse) {
     let from = checks.facts.node_name(&status.node_id);
     for member in &status.members {
-        if is_beyond_broken_link(checks, member) {
+        if is_beyond_broken_link(checks, member) && !checks.facts.is_contact_pending(status, member)
+        {
             let MemberStatus { name, addr, .. } = member;
             let message =
                 format!("manager {from} cannot reach manager {name} at {addr}, which is running");
@@ -184,11 +228,12 @@ pub(super) fn check_member(checks: &mut Checks<'_>, member: &MemberStatus) {
     let manager = format!("manager {name} at {addr}");
     let is_other_side = raft.split_brain.iter().any(|peer| peer.addr == *addr);
 
-    // Report the member's fault. Plain unreachability is left out if a split brain or a broken link
-    // already explains it.
+    // Report the member's fault. Plain unreachability is left out if a split brain, a broken link
+    // or a start already explains it.
     match member.fault() {
         Fault::None if member.reachable || member.learner || is_other_side => {}
         Fault::None if is_beyond_broken_link(checks, member) => {}
+        Fault::None if checks.facts.is_contact_pending(raft, member) => {}
         Fault::None => {
             let (unit, cli) = if member.engine {
                 ("docker", "docker swarm")
@@ -270,10 +315,15 @@ pub(super) fn check_demotion(checks: &mut Checks<'_>, member: &MemberStatus) {
         reachable: voter.reachable,
         faulty: voter.fault() == Fault::Storage,
     });
+    let seconds_max = if raft.autolock {
+        AUTOLOCK_DEMOTION_SECS_MAX
+    } else {
+        DEMOTION_SECS_MAX
+    };
     let (cause, action) = match check_removal(voters, member.raft_id) {
         Err(shortage) => (shortage.to_string(), ManagerRemedy::AddVoters),
         // The leader's check is stricter: it counts only the voters that have caught up.
-        Ok(()) if seconds > DEMOTION_SECS_MAX => (
+        Ok(()) if seconds > seconds_max => (
             "a remaining manager is still catching up, or has not verified its data".into(),
             ManagerRemedy::AwaitCatchUp,
         ),
@@ -360,9 +410,4 @@ pub(super) fn check_consistency(checks: &mut Checks<'_>) {
         names.join(", ")
     );
     checks.add(Kind::StateDiverged, Critical, CLUSTER, message, fix);
-}
-
-/// Returns whether a voter is unreachable for no known reason.
-fn is_silent(member: &MemberStatus) -> bool {
-    !member.reachable && !member.stopped && !member.learner && member.fault() == Fault::None
 }

@@ -77,7 +77,7 @@ pub(super) fn check_disk(checks: &mut Checks<'_>, manager: &Manager) {
 pub(super) fn check_host(checks: &mut Checks<'_>, manager: &Manager) {
     let name = checks.facts.node_name(&manager.status.node_id);
     let error = &manager.host.pairing_error;
-    if !error.is_empty() {
+    if !error.is_empty() && !manager.awaits_engine() {
         let message = format!("manager {name} cannot pair with its Docker Engine: {error}");
         let fix = if let Some(missing) = &manager.host.missing_data_root {
             ManagerRemedy::for_data_root(missing).to_vec()

@@ -188,6 +188,7 @@ impl Checks<'_> {
             group::check_replication(&mut checks, member);
         }
         for manager in facts.managers() {
+            group::check_start(&mut checks, manager);
             hosts::check_manager(&mut checks, &manager.status);
             group::check_links(&mut checks, &manager.status);
             group::check_disk_speed(&mut checks, &manager.status);

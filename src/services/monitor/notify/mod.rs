@@ -26,6 +26,7 @@ use super::{Collector, checks};
 use crate::api::admin::{Finding, NotifyStatus};
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
+use crate::raft::contact;
 use crate::runtime::blocking;
 use crate::services::leader::reconcile::Now;
 use crate::storage::Store;
@@ -175,7 +176,11 @@ fn observe_findings(mut facts: Facts) -> Observation {
     let unchecked =
         members.filter(|member| !member.engine && facts.manager(&member.node_id).is_none());
     let findings = checks::evaluate(&facts).into_iter();
-    let (in_maintenance, findings) = findings.partition(|finding| is_maintenance(&facts, finding));
+
+    // A join may take minutes in a large cluster, and the leader reports what is wrong meanwhile.
+    let is_joining = contact::is_joining(&facts.local.status);
+    let (in_maintenance, findings) =
+        findings.partition(|finding| is_joining || is_maintenance(&facts, finding));
     Observation {
         findings,
         in_maintenance,

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use crate::api::admin::{CatchUp, Fault, MemberStatus, StatusResponse};
 use crate::api::types::{Node, NodeRole};
@@ -17,6 +18,8 @@ use crate::storage::dir::remedy::is_systemd_unit;
 /// The sources of the raft group's status.
 #[derive(Clone)]
 pub(crate) struct Diagnostics {
+    /// The time at which the member started. Opening its data, which may take long, came before.
+    pub started: Instant,
     /// The local member.
     pub member: Handle,
     /// The local store, for the autolock setting and the members' nodes.
@@ -50,7 +53,8 @@ impl Diagnostics {
             leader_raft_id: raft.leader.unwrap_or_default(),
             leader_node_id: leader.map(|m| m.node_id.clone()).unwrap_or_default(),
             leader_addr: leader.map(|m| m.addr.clone()).unwrap_or_default(),
-            raft_id: raft.raft_id,
+            raft_id: self.member.raft_id(),
+            uptime_seconds: self.started.elapsed().as_secs(),
             term: raft.term,
             first_index: raft.first,
             last_index: raft.last,

@@ -9,7 +9,7 @@ pub(crate) mod reclaim;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,6 +25,7 @@ use crate::api::admin::{
 };
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
+use crate::raft::{QuorumStatus, contact};
 use crate::runtime::blocking;
 use crate::services::backups::{BackupFailure, Backups};
 use crate::services::keys::dek_rotation::DekRotator;
@@ -42,13 +43,16 @@ use crate::storage::{Store, Table};
 use consistency::ConsistencyCheck;
 use diagnostics::Diagnostics;
 
+/// The time after a start in which `Status` waits for the peers, which is enough on a healthy
+/// network. It is short because other commands, such as `swarmctl unlock`, call `Status` too.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_CONTACT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The `Admin` service of a running manager.
 #[derive(Clone)]
 pub(crate) struct AdminService {
     pub node_id: String,
     pub cluster_id: String,
-    /// Start time of the process.
-    pub started: Instant,
     pub state_dir: PathBuf,
     pub store: Store,
     pub dek_rotator: DekRotator,
@@ -85,7 +89,6 @@ impl AdminService {
                 .into_iter()
                 .map(|table| (table.name().to_owned(), self.store.len(table)))
                 .collect(),
-            uptime_seconds: self.started.elapsed().as_secs(),
             leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
             data_key_rotation: Some(data_key_rotation(&self.dek_rotator.progress().borrow())),
             backups: Some(backup_schedule(&self.backups)),
@@ -93,6 +96,21 @@ impl AdminService {
             consistency: self.consistency.report(),
             unhealthy: self.liveness.unhealthy(),
             ..group
+        }
+    }
+
+    /// Waits until a manager that has just started has heard from its peers and their leader, so
+    /// that `systemctl reload swarmd; swarmctl cluster status` shows the cluster as it is.
+    async fn await_first_contact(&self) {
+        while self.diagnostics.started.elapsed() < FIRST_CONTACT_TIMEOUT {
+            let diagnostics = self.diagnostics.clone();
+            let status = blocking(move || diagnostics.status()).await;
+            let expects_leader =
+                status.leader_raft_id == 0 && QuorumStatus::from(&status).has_quorum();
+            if !contact::is_starting(&status) && !expects_leader {
+                return;
+            }
+            tokio::time::sleep(FIRST_CONTACT_POLL_INTERVAL).await;
         }
     }
 }
@@ -109,6 +127,8 @@ impl Admin for AdminService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         require_control_socket(&request)?;
+        self.await_first_contact().await;
+
         let admin = self.clone();
         let response = blocking(move || StatusResponse {
             data_dir_bytes: disk_usage(&admin.state_dir),
