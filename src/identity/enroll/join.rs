@@ -346,7 +346,12 @@ impl CertificateRequest<'_> {
             match &result {
                 Ok(_) | Err(JoinError::IssuanceFailed(_)) => break,
                 Err(error) if is_new_node && error.is_permanent() => break,
-                Err(error) => tracing::warn!(%error, attempt, "failed to obtain certificate"),
+                Err(error) if is_new_node => {
+                    tracing::warn!(%error, attempt, "failed to obtain certificate")
+                }
+                // A demoted node first asks its own manager, which is stopping. The renewer logs an
+                // error if all attempts fail.
+                Err(error) => tracing::info!(%error, attempt, "retrying certificate request"),
             }
 
             if is_new_node {

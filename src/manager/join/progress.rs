@@ -16,6 +16,9 @@ use crate::storage::snapshot::Incoming;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The time without progress after which a join counts as hanging. In a migration, Docker's
+/// managers may first have to elect a leader, which takes them up to 20 s.
+const HANG_AFTER: Duration = Duration::from_secs(25);
 
 /// The progress of a manager that was just admitted.
 pub(crate) struct JoinProgress {
@@ -50,6 +53,7 @@ impl JoinProgress {
     async fn log_stage(&self, stage: JoinStage, is_done: impl Fn(&JoinProgress) -> bool) {
         let progress = || (self.incoming.progress(), self.store.applied());
         let mut last_progress = progress();
+        let mut progressed_at = Instant::now();
         let mut last_logged = Instant::now();
 
         while !is_done(self) {
@@ -59,12 +63,15 @@ impl JoinProgress {
             }
 
             let current = progress();
-            if current == last_progress {
+            if current != last_progress {
+                progressed_at = Instant::now();
+            }
+            if progressed_at.elapsed() >= HANG_AFTER {
                 tracing::error!(
                     "joining hangs at stage {stage}: no data from the leader for {} s; \
                      check the free disk space here, and connectivity in both directions between \
                      the managers and {}",
-                    LOG_INTERVAL.as_secs(),
+                    progressed_at.elapsed().as_secs(),
                     self.address
                 )
             } else {

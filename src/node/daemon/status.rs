@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Weak;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
@@ -16,6 +16,7 @@ use crate::docker_api::lifecycle::{Outcome, PAIRING_FAILED, Reply};
 use crate::docker_api::{Error, LocalNode, NodeState};
 use crate::node::addresses::parse_socket_addr;
 use crate::node::{Node, NodeConfig};
+use crate::raft::contact::START_PERIOD;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -114,6 +115,7 @@ impl StatusTask<'_> {
         };
 
         let mut manager = self.node.watch_manager();
+        let ready_at = Instant::now();
         let mut failures = 0;
         let mut bypassed_plugins = Vec::new();
         loop {
@@ -141,10 +143,24 @@ impl StatusTask<'_> {
             // Retry forever, but let the waiting client go after a few failures, or at once if only
             // the operator can help.
             if let Err(error) = paired {
-                let needs_operator = matches!(error.downcast_ref(), Some(PairError::CaKeyLocked));
+                let known = error.downcast_ref::<PairError>();
+                let needs_operator = matches!(known, Some(PairError::CaKeyLocked));
+
+                // An election needs no action. Neither does an Engine that starts after `swarmd` at
+                // boot, or a manager that a demotion has stopped during the attempt.
+                let is_expected = match known {
+                    Some(PairError::Unconfirmed(_)) => true,
+                    Some(_) => false,
+                    None => ready_at.elapsed() < START_PERIOD || self.is_between_roles(),
+                };
                 let error = format!("{error:#}");
+                if is_expected {
+                    tracing::info!(error, "cannot pair with the Docker Engine yet");
+                } else {
+                    tracing::warn!(error, "cannot pair with the Docker Engine");
+                }
+
                 failures += 1;
-                tracing::warn!(error, "cannot pair with the Docker Engine");
                 if needs_operator || failures == FAILURES_BEFORE_REPLY {
                     let message = format!("cannot pair with the Docker Engine: {error}");
                     self.respond(&mut reply, Err(Error::new(PAIRING_FAILED, message)));
@@ -166,6 +182,11 @@ impl StatusTask<'_> {
                 () = tokio::time::sleep(MIGRATION_RECHECK_INTERVAL), if pairing.is_migrating() => {}
             }
         }
+    }
+
+    /// Returns whether the node has a manager's certificate, but runs no manager.
+    fn is_between_roles(&self) -> bool {
+        self.node.manager().is_none() && self.node.security().current().role() == Role::Manager
     }
 
     /// Gives the result of a pairing attempt to `docker info` and `swarmctl doctor`.

@@ -6,7 +6,7 @@
 //! is asked for a new one, which it can get only over the local connection.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -18,14 +18,14 @@ use crate::api::time;
 use crate::api::types::issuance_status::State;
 use crate::api::types::{Node, NodeRole, node_status};
 use crate::identity::Caller;
-use crate::identity::auth::audit::warn_limited;
+use crate::identity::auth::audit::{Audit, warn_limited};
 use crate::identity::pki::cert::{Certificate, sha256};
 use crate::identity::pki::issue::LEAF_BACKDATE;
 use crate::identity::tls::connect::Connection;
 use crate::storage::{Interest, Store, StoreError, Table, Tx};
 
 pub(crate) const NOT_LOCAL: &str =
-    "autolock is on, so only the manager of this host may serve it; run `docker swarm unlock`";
+    "autolock is on, so only the manager of this host may serve it, once that runs unlocked";
 const RETIRED: &str = "this key was on the disk of an autolocked manager; to replace it, run \
     `docker node promote` for this node, and `docker node demote` once it is ready";
 /// The dispatcher answers this method with only the address of the Engine's own manager.
@@ -34,6 +34,9 @@ const SESSION_METHOD: &str = "/docker.swarmkit.v1.Dispatcher/Session";
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an Engine to fetch its new certificate, before its manager may stop.
 const FETCH_TIME: Duration = Duration::from_secs(2);
+
+/// The rate limit for logging that a manager's Engine has called another manager.
+static REDIRECTS: LazyLock<Audit> = LazyLock::new(Audit::default);
 
 /// If `node` is the Docker Engine on a manager's host, returns the node ID of that manager.
 pub(crate) fn manager_of(node: &Node) -> Option<&str> {
@@ -87,15 +90,27 @@ pub(crate) fn check_path(
         return Ok(());
     }
 
-    let from = caller.remote_addr;
-    warn_limited!(
-        &node.id,
-        node_id = node.id,
-        ?from,
-        method,
-        reason,
-        "call of a paired Engine refused"
-    );
+    // The Engine of a manager tries the other managers whenever its own restarts, and during a
+    // change of role. That needs no action, and a manager that is really locked says so itself.
+    let (node_id, from) = (&node.id, caller.remote_addr);
+    if manager_of(&node).is_none() {
+        warn_limited!(
+            node_id,
+            node_id,
+            ?from,
+            method,
+            reason,
+            "call of a paired Engine refused"
+        );
+    } else if let Some(suppressed) = REDIRECTS.admit(node_id) {
+        tracing::info!(
+            suppressed,
+            node_id,
+            ?from,
+            method,
+            "paired Engine must call its own manager"
+        );
+    }
     Err(Status::unavailable(reason))
 }
 

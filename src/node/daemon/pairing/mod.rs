@@ -703,7 +703,11 @@ impl Pairing {
         if let Err(error) = mirror::set_swarm_dir(&self.state_dir, &swarm_dir) {
             tracing::warn!(%error, "cannot record Docker's swarm directory");
         }
-        self.check_knows_a_manager(&swarm, local_addr).await?;
+
+        // An Engine that has just joined has a session, and is about to get `local_addr` from it.
+        if !settings.pair.is_joining {
+            self.check_knows_a_manager(&swarm, local_addr).await?;
+        }
 
         // Check the volumes of a new host before saving the Engine's ID, which erases the
         // evidence that the host is new. Hosts cloned from one disk image share a daemon
