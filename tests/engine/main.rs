@@ -43,6 +43,7 @@ mod restored_volumes;
 mod roles;
 mod rollouts;
 mod rotation;
+mod routine;
 mod single_server;
 mod stack_order;
 mod stacks;

@@ -1,6 +1,7 @@
 //! A running swarm that moves to `swarmd`. `make test-compat` adds failures along the way.
 
 use crate::everyday::serve_constant;
+use crate::harness::alarms::{Alarms, Work};
 use crate::harness::lan::Lan;
 use crate::harness::machine::{Machine, Setup};
 use crate::harness::plugin::Plugin;
@@ -60,11 +61,14 @@ fn migrate(managers: &mut [Machine], worker: &Machine) {
         Vec::from_iter(machines.map(|machine| machine.engine.wait_running(1, TIMEOUT)))
     };
     let before = containers(managers);
+    let alarms = Alarms::default();
+    alarms.begin(Work::Migration);
+    for manager in managers.iter_mut() {
+        alarms.watch(manager.swarmd());
+    }
     migrate_managers(managers);
     assert_eq!(containers(managers), before);
-    for manager in managers {
-        manager.swarmd().assert_no_warning();
-    }
+    alarms.assert_all_true();
 }
 
 #[test]
@@ -96,6 +100,9 @@ fn migrate_and_revert(in_between: &str) {
     let mut managers = [Machine::start(&lan, Setup::Pair)];
     let worker = Machine::start(&lan, Setup::Engine);
     migrate(&mut managers, &worker);
+    let alarms = Alarms::default();
+    alarms.begin(Work::Migration);
+    alarms.watch(managers[0].swarmd());
     let [manager] = &managers;
     let containers = || [manager, &worker].map(|machine| machine.sh("docker ps -q"));
     let before = containers();
@@ -122,7 +129,7 @@ fn migrate_and_revert(in_between: &str) {
     );
     manager.wait_output(&on_engine(REPLICAS), "2/2");
     assert_eq!(containers(), before);
-    managers[0].swarmd().assert_no_warning();
+    alarms.assert_all_true();
 }
 
 mod slow {

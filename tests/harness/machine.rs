@@ -4,9 +4,10 @@
 //! the reference. A power loss kills the processes but keeps their unsynced writes. The systemd
 //! units are tested by `scripts/compat/systemd`.
 
+use std::io::{BufRead as _, BufReader};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use super::engine::{self, Engine, IMAGE};
 use super::lan::{Host, Lan};
@@ -75,8 +76,19 @@ impl Machine {
         swarmd.host = Some(self.host.clone());
         pair::spawn(swarmd);
         let (engine, manager) = (self.engine.socket(), pair::api_socket(swarmd));
-        let command = self.host.command(SWARMD);
-        self.proxy = Some(pair::start_proxy(command, &socket, &engine, &manager));
+        let mut command = self.host.command(SWARMD);
+        command.stderr(Stdio::piped());
+        let mut proxy = pair::start_proxy(command, &socket, &engine, &manager);
+
+        let log = BufReader::new(proxy.0.stderr.take().expect("output is piped"));
+        let alarms = swarmd.alarms.clone();
+        std::thread::spawn(move || {
+            for line in log.lines().map_while(Result::ok) {
+                eprintln!("{line}");
+                alarms.read_line(&line);
+            }
+        });
+        self.proxy = Some(proxy);
     }
 
     pub fn power_off(&mut self) {

@@ -2,6 +2,7 @@
 //! processes. It synchronizes on log lines, exits and responses, each with a timeout.
 #![allow(dead_code, clippy::unwrap_used)]
 
+pub mod alarms;
 pub mod authority;
 pub mod checker;
 pub mod cleanup;

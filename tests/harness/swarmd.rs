@@ -1,5 +1,6 @@
 //! One `swarmd` process and the clients that connect to it.
 
+use super::alarms::{Log, is_due_to_the_machine, is_warning};
 use super::isolation::is_isolated;
 use super::lan::{Host, command_on};
 use super::process::Process;
@@ -55,6 +56,8 @@ pub struct Swarmd {
     log: Option<mpsc::Receiver<String>>,
     /// The log lines that have been read since the last start.
     pub log_lines: Vec<String>,
+    /// The alarming log lines of all starts.
+    pub alarms: Log,
 }
 
 impl Swarmd {
@@ -72,6 +75,7 @@ impl Swarmd {
             has_short_tick: !is_isolated(),
             log: None,
             log_lines: Vec::new(),
+            alarms: Log::default(),
         }
     }
 
@@ -207,8 +211,10 @@ impl Swarmd {
             .expect("swarmd starts");
         let stderr = child.stderr.take().expect("output is piped");
         let (sender, receiver) = mpsc::channel();
+        let alarms = self.alarms.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(stderr).lines().map_while(Result::ok) {
+                alarms.read_line(&line);
                 if sender.send(line).is_err() {
                     break;
                 }
@@ -271,16 +277,8 @@ impl Swarmd {
     /// Asserts that the log since the last start has no warning or error.
     #[track_caller]
     pub fn assert_no_warning(&mut self) {
-        // These come from an overloaded machine, or from a test's imitation of systemd.
-        let ignored = [
-            "cannot notify the service manager",
-            "slow raft log write",
-            "raft thread stalled",
-            "manager was stalled",
-        ];
         let mut lines = self.read_log().to_vec();
-        lines.retain(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-        lines.retain(|line| !ignored.iter().any(|text| line.contains(text)));
+        lines.retain(|line| is_warning(line) && !is_due_to_the_machine(line));
         assert!(lines.is_empty(), "swarmd warned:\n{}", lines.join("\n"));
     }
 

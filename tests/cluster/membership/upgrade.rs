@@ -1,6 +1,10 @@
 //! Mixed-version clusters during a rolling upgrade.
 
+use crate::api::monitoring::wait_no_findings;
+use crate::harness::alarms::{Alarms, Work};
 use crate::harness::group::Group;
+use crate::harness::members::{leader_of, wait_converged};
+use crate::harness::swarmd::{self, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, scaled};
 use crate::membership::failover::{Writer, config_names};
 use std::collections::BTreeSet;
@@ -69,6 +73,50 @@ async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, 
         assert!(started.elapsed() < TIMEOUT, "{views:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// The steps of the upgrade guide. The previous version is `SWARM_TEST_PREVIOUS_SWARMD`, or else
+/// this build under another number.
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn rolling_upgrade_raises_no_false_alarm() {
+    let mut nodes: Vec<Swarmd> = Vec::new();
+    for name in ["host1", "host2", "host3"] {
+        let mut node = Swarmd::prepare(&["--hostname", name]);
+        // With a short tick, a loaded machine would cause elections.
+        node.has_short_tick = false;
+        match std::env::var_os("SWARM_TEST_PREVIOUS_SWARMD") {
+            Some(program) => node.program = program.into(),
+            None => node.env.push((RELEASE_VARIABLE.into(), OLD_VERSION.into())),
+        }
+        if let Some(first) = nodes.first() {
+            node.flags.push(format!("--join-addr={}", first.remote()));
+            node.flags
+                .push(format!("--join-token={}", first.token("manager")));
+        }
+        node.start_and_wait_ready();
+        nodes.push(node);
+    }
+    wait_converged(&nodes);
+
+    // The leader comes last. Only upgraded managers are watched: the others keep their alarms.
+    let leader = leader_of(&nodes);
+    let alarms = Alarms::default();
+    for index in [1, 2, 3].map(|offset| (leader + offset) % 3) {
+        alarms.during(Work::Restart(format!("host{}", index + 1)), || {
+            let node = &mut nodes[index];
+            node.stop();
+            node.program = swarmd::program();
+            node.env.clear();
+            node.alarms = Default::default();
+            alarms.watch(node);
+            node.spawn();
+            alarms.read_output(&node.ctl(&["cluster", "status"]));
+            wait_converged(&nodes);
+            nodes.iter().for_each(wait_no_findings);
+        });
+    }
+    alarms.assert_all_true();
 }
 
 mod counted {
