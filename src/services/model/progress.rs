@@ -199,6 +199,9 @@ pub(crate) fn earlier_replicas(
 /// Counts the tasks of a job's current iteration. Also returns the IDs of the nodes that count as a
 /// slot even while not ready: those with an active or completed task, and eligible nodes with any
 /// task.
+///
+/// A slot counts as completed only once. It has two completed tasks if a node that was cut off has
+/// finished the work, and so has the replacement on another node.
 fn count_job_tasks(
     view: &ReadTx,
     job: &Service,
@@ -207,12 +210,17 @@ fn count_job_tasks(
     let requirements = NodeRequirements::of(job);
     let mut counts = TaskCounts::default();
     let mut node_ids = HashSet::new();
+    let mut completed_slots = HashSet::new();
     view.each::<Task>(By::ServiceId(job.id.clone()), |task| {
-        if !is_stale_iteration(task, job) {
+        if is_stale_iteration(task, job) {
+            return;
+        }
+
+        if !task::is_completed_job_task(task) || completed_slots.insert(SlotKey::of(task, job)) {
             counts.add(task);
-            if fills_slot(task) || nodes.is_eligible(task, &requirements) {
-                node_ids.insert(task.node_id.clone());
-            }
+        }
+        if fills_slot(task) || nodes.is_eligible(task, &requirements) {
+            node_ids.insert(task.node_id.clone());
         }
     })?;
     Ok((counts, node_ids))

@@ -28,10 +28,17 @@ async fn put_tasks(
     tasks: &[(usize, TaskState, TaskState, Option<u64>)],
 ) {
     for (group, (count, desired, state, iteration)) in tasks.iter().enumerate() {
-        env.put((0..*count).map(|n| Task {
-            desired_state: *desired as i32,
-            job_iteration: iteration.map(|index| Version { index }),
-            ..task(&format!("{service}-{group}-{n}"), service, "", *state)
+        env.put((0..*count).map(|n| {
+            let id = format!("{service}-{group}-{n}");
+            let mut task = task(&id, service, "", *state);
+            task.desired_state = *desired as i32;
+            if let Some(index) = *iteration {
+                // Each task of a job has a slot of its own, whether the job is global or not.
+                task.job_iteration = Some(Version { index });
+                task.slot = (100 * group + n) as u64;
+                task.node_id = id;
+            }
+            task
         }))
         .await;
     }
