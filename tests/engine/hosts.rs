@@ -63,8 +63,8 @@ fn engine_routes_do_not_depend_on_the_manager() {
     lines.next().unwrap();
 
     pair::spawn(machine.swarmd());
-    // This stream had no swarm events, so it ends for the client to reconnect.
-    assert!(events.wait().unwrap().success());
+    // This stream had no swarm events, so it ends with an error, and the client reconnects.
+    assert!(!events.wait().unwrap().success());
     machine.wait_output("docker node ls --format {{.Hostname}}", "host1");
     machine.sh("docker exec plain touch /end");
     assert_eq!(dump.collect::<Vec<_>>(), ["last"]);

@@ -5,13 +5,14 @@
 //! with status 503 and merged routes get the Engine's answer.
 
 use std::path::PathBuf;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use http::{HeaderValue, Method};
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +43,7 @@ pub(crate) fn router(engine: PathBuf, manager: PathBuf) -> Router {
     })
 }
 
-/// Serves `request` with `route`, and ends a stream of events once the listener drains. Unlike
+/// Serves `request` with `route`, and aborts a stream of events once the listener drains. Unlike
 /// other streams, it would never finish, and its client can resume it at the next process.
 async fn end_events_on_drain<F>(
     request: Request,
@@ -56,11 +57,23 @@ where
     let response = route(request).await?;
     match draining {
         Some(draining) if is_events && response.status().is_success() => {
-            let end = draining.cancelled_owned();
-            Ok(response.map(|body| Body::from_stream(body.into_data_stream().take_until(end))))
+            Ok(response.map(|body| abort_on(draining.cancelled_owned(), body)))
         }
         _ => Ok(response),
     }
+}
+
+/// Passes a stream of events on, and fails it once `signal` completes. After a regular end,
+/// `docker events` would report success, although it has missed events.
+fn abort_on(signal: impl Future<Output = ()> + Send + 'static, events: Body) -> Body {
+    let mut events = events.into_data_stream().take_until(Box::pin(signal));
+    Body::from_stream(stream::poll_fn(move |context| {
+        let next = ready!(events.poll_next_unpin(context));
+        if events.take_result().is_some() {
+            return Poll::Ready(Some(Err(axum::Error::new("the client must reconnect"))));
+        }
+        Poll::Ready(next)
+    }))
 }
 
 #[derive(Clone)]
@@ -137,11 +150,7 @@ impl Proxy {
             // The client must reconnect once the manager is back, or it would miss swarm events.
             Route::Events => {
                 let response = self.engine.forward(request).await?;
-                let back = self.manager_back();
-                Ok(
-                    response
-                        .map(|body| Body::from_stream(body.into_data_stream().take_until(back))),
-                )
+                Ok(response.map(|body| abort_on(self.manager_back(), body)))
             }
             Route::Volumes(rest) => match (request.method().as_str(), rest.as_str()) {
                 ("GET", "") => {
@@ -209,7 +218,15 @@ mod tests {
             let mut body = response.into_body().into_data_stream();
             assert!(body.next().now_or_never().is_none(), "{uri}");
             draining.cancel();
-            assert_eq!(body.next().now_or_never().is_some(), ends, "{uri}");
+            let next = body.next().now_or_never();
+            assert_eq!(matches!(next, Some(Some(Err(_)))), ends, "{uri}");
         }
+    }
+
+    #[tokio::test]
+    async fn events_that_end_before_the_signal_end_regularly() {
+        let body = abort_on(std::future::pending(), Body::from("event\n"));
+        let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+        assert_eq!(bytes, "event\n");
     }
 }
