@@ -106,7 +106,8 @@ async fn make_plan(
     let runner = PlanRunner::start(copy).await?;
 
     let mut log = DeployLog::default();
-    if matches!(action.kind, Some(plan_action::Kind::Deploy(_))) {
+    let is_deploy = matches!(action.kind, Some(plan_action::Kind::Deploy(_)));
+    if is_deploy {
         log = serve_docker_api(setup, runner.control(), command_exited)
             .await
             .map_err(failed)?;
@@ -128,8 +129,10 @@ async fn make_plan(
     report.warnings.sort();
 
     // A warning may say how to undo the deploy. The prefix makes clear that there is nothing to undo.
-    for warning in &mut report.warnings {
-        warning.insert_str(0, "after this deploy: ");
+    if is_deploy {
+        for warning in &mut report.warnings {
+            warning.insert_str(0, "after this deploy: ");
+        }
     }
     Ok(PlanResult {
         report: Some(report),
