@@ -95,8 +95,9 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
         Remedy::Salvage.advice(dir.path())
     );
 
-    // Stores that never received an entry must not displace a quarantined copy. Those of a refused
-    // start have no watermark, so they can be told from damaged ones only if the node is not locked.
+    // Stores that never received an entry are not worth a copy. Those of a refused start have no
+    // watermark, so they can be told from damaged ones only if the node is not locked.
+    let was_joining = Marker::JoinPending.is_set(&dir)?;
     let is_empty = match WatermarkFile::read(&dir.raft_watermark()) {
         Ok(watermark) => watermark.last.index == 0,
         Err(_) => {
@@ -104,19 +105,23 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
                 && data_keys(&dir, &[]).is_ok_and(|ring| holds_no_entry(&dir, &ring))
         }
     };
-    if Marker::JoinPending.is_set(&dir)? && is_empty {
+    if was_joining && is_empty {
         quarantine::erase_raft_data(&dir)?;
     }
 
     // Set the marker first, so that a crash never leaves the node with neither data nor marker.
     PendingJoin { addr: join_addr }.write(&dir)?;
-    let copy = dir
-        .has_raft_data()
-        .then(|| quarantine::create(&dir, Scope::RaftData));
-    Ok(Rejoin {
-        copy: copy.transpose()?,
-        managers,
-    })
+
+    // The data of an unfinished join must not displace an older copy, which may be the only one
+    // that is complete.
+    let copy = if !dir.has_raft_data() {
+        None
+    } else if was_joining {
+        Some(quarantine::move_aside(&dir, Scope::RaftData)?)
+    } else {
+        Some(quarantine::create(&dir, Scope::RaftData)?)
+    };
+    Ok(Rejoin { copy, managers })
 }
 
 /// The outcome of [`salvage()`].

@@ -85,7 +85,8 @@ fn erase_copy(dir: &StateDir, copy: &Path) -> Result<(), StateDirError> {
     erase(&doomed)
 }
 
-fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
+/// Moves state into a new copy and returns its path. Unlike [`create`], erases no older copy.
+pub(crate) fn move_aside(dir: &StateDir, scope: Scope) -> Result<PathBuf, StateDirError> {
     resume(dir)?;
     ballast::release(dir);
 

@@ -13,6 +13,7 @@ use crate::harness::{assert_contains, failure_stderr, output_text, short_or_full
 use crate::recovery::mistakes::{
     FORCE, back_up, quarantined_copies, set_flags, swarm_db, wait_config,
 };
+use crate::security::autolock::{enable_autolock, write_unlock_key};
 
 /// Runs `command` on the node, and kills it before its `step`-th sync of a directory.
 fn run_killed(command: &str, node: &Swarmd, step: usize) -> Output {
@@ -112,6 +113,33 @@ async fn stores_of_a_refused_start_neither_hide_nor_displace_the_quarantined_cop
     assert_eq!(quarantined_copies(&node).len(), 1);
 
     assert_contains(&salvage(&node), "Nothing is known to be lost");
+    node.start_and_wait_for_socket();
+    wait_config(&node, "acknowledged");
+}
+
+/// `rejoin` has no unlock key, so it cannot tell that the stores are empty, and keeps each set.
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_rejoins_of_a_locked_manager_keep_its_complete_copy() {
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "acknowledged").await;
+    let key = enable_autolock(&nodes);
+    wait_acknowledged(&nodes);
+    wait_config(&nodes[2], "acknowledged");
+    kill_together(&mut nodes);
+
+    // The quarantine normally keeps three copies, and each round makes one.
+    let mut node = nodes.remove(2);
+    let [key_flag, key_file] = write_unlock_key(&node, &key);
+    set_flags(&mut node, &[FORCE, &key_flag, &key_file]);
+    for _ in 0..4 {
+        rejoin(&node, None);
+        assert_contains(&node.start_expecting_failure(), "swarm-db salvage");
+    }
+
+    let mut swarm_db = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
+    swarm_db.arg("salvage").arg(node.state_dir());
+    let report = stdout(swarm_db.args([key_flag, key_file]).output().unwrap());
+    assert_contains(&report.unwrap(), "Nothing is known to be lost");
     node.start_and_wait_for_socket();
     wait_config(&node, "acknowledged");
 }
