@@ -182,13 +182,12 @@ impl Directory {
             return record.map_or(Ok(()), |record| record.protect(dir, path));
         }
 
-        let recorded = record.map(|record| record.mount_point.as_path());
-        let location = Location::find(dir, path, recorded);
+        let location = Location::find(dir, path, record);
         self.set_location(&location);
         location.require(path)?;
 
         let current = match &location {
-            Location::Mounted(mount) => Some(Record::new(path, &mount.point)),
+            Location::Mounted(mount) => Some(Record::new(path, mount)),
             Location::WithState { .. } | Location::Missing(_) => None,
         };
         if current == saved {

@@ -25,7 +25,9 @@ use crate::storage::external::share::{self, Mount};
 pub(super) struct Record {
     /// The value of `backup-dir`. The record says nothing about any other.
     directory: PathBuf,
-    pub mount_point: PathBuf,
+    mount_point: PathBuf,
+    /// See [`Mount::root`].
+    root: PathBuf,
 }
 
 /// The part of `node.json` that this module owns.
@@ -35,10 +37,11 @@ struct Stored {
 }
 
 impl Record {
-    pub(super) fn new(directory: &Path, mount_point: &Path) -> Record {
+    pub(super) fn new(directory: &Path, mount: &Mount) -> Record {
         Record {
             directory: to_utf8(directory),
-            mount_point: mount_point.to_owned(),
+            mount_point: mount.point.clone(),
+            root: mount.root.clone(),
         }
     }
 
@@ -68,9 +71,24 @@ impl Record {
     pub(super) fn protect(&self, dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
         let (resolved, mounts) = observe(directory);
         if resolved.starts_with(&self.mount_point) {
-            locate(&resolved, &mounts, Some(&self.mount_point), dir.path()).require(directory)?;
+            locate(&resolved, &mounts, Some(self), dir.path()).require(directory)?;
         }
         Ok(())
+    }
+
+    /// Returns whether `mount`, which now holds the directory, is what remains if the recorded mount
+    /// is missing.
+    fn is_missing_from(&self, mount: &Mount) -> bool {
+        // If `/mnt/nas` is recorded, a disk at `/mnt` does not take its place.
+        if mount.point != self.mount_point {
+            return self.mount_point.starts_with(&mount.point);
+        }
+
+        // A container, or systemd's `ReadWritePaths=`, binds a mount point even while it is empty.
+        // The bound directory then belongs to the disk above, so its root gains the path of that
+        // mount point: `/swarm` of a disk at `/mnt/nas` turns into `/mnt/nas/swarm`.
+        let old_root = self.root.strip_prefix("/").unwrap_or(&self.root);
+        !mount.is_share && mount.root != self.root && mount.root.ends_with(old_root)
     }
 }
 
@@ -91,10 +109,10 @@ pub(super) enum Location {
 }
 
 impl Location {
-    /// Finds the location of `directory`. `recorded` is the mount point in its record, if any.
-    pub(super) fn find(dir: &StateDir, directory: &Path, recorded: Option<&Path>) -> Location {
+    /// Finds the location of `directory`. `record` is its record, if any.
+    pub(super) fn find(dir: &StateDir, directory: &Path, record: Option<&Record>) -> Location {
         let (resolved, mounts) = observe(directory);
-        locate(&resolved, &mounts, recorded, dir.path())
+        locate(&resolved, &mounts, record, dir.path())
     }
 
     /// Returns whether backups would be written to a disk of this host.
@@ -133,16 +151,15 @@ fn observe(directory: &Path) -> (PathBuf, Vec<Mount>) {
     (resolved, mounts)
 }
 
-/// Decides where the directory `resolved` is, given the mount point in its record.
+/// Decides where the directory `resolved` is, given its record.
 ///
 /// A directory may move to another mount, as when the operator mounts a larger disk below the old
-/// one. But it never moves to the file system of the state directory, or to a mount above the
-/// recorded one, because that is just how a missing mount looks. If `/mnt/nas` is recorded, for
-/// example, a disk at `/mnt` does not take its place.
+/// one. But it never moves to the file system of the state directory, or to a mount that the
+/// recorded one has covered, because that is just how a missing mount looks.
 fn locate(
     resolved: &Path,
     mounts: &[Mount],
-    recorded: Option<&Path>,
+    record: Option<&Record>,
     state_dir: &Path,
 ) -> Location {
     // Of several mounts at one point, the last covers the others.
@@ -153,14 +170,14 @@ fn locate(
     let own = holder.filter(|mount| !state_dir.starts_with(&mount.point));
 
     // After a restore, the state directory may be below the recorded mount point.
-    let recorded = recorded.filter(|point| !state_dir.starts_with(point));
-    match (own, recorded) {
+    let record = record.filter(|record| !state_dir.starts_with(&record.mount_point));
+    match (own, record) {
         (None, None) => Location::WithState {
             is_share: holder.is_some_and(|mount| mount.is_share),
         },
-        (None, Some(point)) => Location::Missing(point.to_owned()),
-        (Some(own), Some(point)) if point != own.point && point.starts_with(&own.point) => {
-            Location::Missing(point.to_owned())
+        (None, Some(record)) => Location::Missing(record.mount_point.clone()),
+        (Some(own), Some(record)) if record.is_missing_from(own) => {
+            Location::Missing(record.mount_point.clone())
         }
         (Some(own), _) => Location::Mounted(own.clone()),
     }
@@ -170,15 +187,15 @@ fn locate(
 mod tests {
     use super::*;
 
-    const ROOT: &str = "/dev/vda / ext4 rw 0 0";
-    const VAR: &str = "/dev/vdb /var ext4 rw 0 0";
-    const STATE_DISK: &str = "/dev/vdb /var/lib/swarmd ext4 rw 0 0";
-    const MNT: &str = "/dev/vdc /mnt xfs rw 0 0";
-    const NAS: &str = "nas:/export /mnt/nas nfs4 rw 0 0";
-    const BELOW_NAS: &str = "/dev/vdd /mnt/nas/b ext4 rw 0 0";
+    const ROOT: &str = "1 1 0:0 / / rw - ext4 /dev/vda rw";
+    const VAR: &str = "1 1 0:0 / /var rw - ext4 /dev/vdb rw";
+    const STATE_DISK: &str = "1 1 0:0 / /var/lib/swarmd rw - ext4 /dev/vdb rw";
+    const MNT: &str = "1 1 0:0 / /mnt rw - xfs /dev/vdc rw";
+    const NAS: &str = "1 1 0:0 / /mnt/nas rw - nfs4 nas:/export rw";
+    const BELOW_NAS: &str = "1 1 0:0 / /mnt/nas/b rw - ext4 /dev/vdd rw";
     /// The entries of systemd's automount unit, and of an indirect map of automount(8).
-    const AUTOFS: &str = "systemd-1 /mnt/nas autofs rw,direct 0 0";
-    const AUTOFS_MAP: &str = "/etc/auto.mnt /mnt autofs rw,indirect 0 0";
+    const AUTOFS: &str = "1 1 0:0 / /mnt/nas rw - autofs systemd-1 rw,direct";
+    const AUTOFS_MAP: &str = "1 1 0:0 / /mnt rw - autofs /etc/auto.mnt rw,indirect";
 
     /// The name of a case, the mounts besides the root, the backup directory, the recorded mount
     /// point, and the location.
@@ -219,17 +236,23 @@ mod tests {
         ("autofs is not recorded", &[AUTOFS_MAP], "/mnt/nas/b", None, "with state"),
     ];
 
+    /// Returns the record of a whole file system.
+    fn record_of(directory: &Path, mount_point: &Path) -> Record {
+        Record {
+            directory: directory.to_owned(),
+            mount_point: mount_point.to_owned(),
+            root: PathBuf::from("/"),
+        }
+    }
+
     #[test]
     fn location_follows_from_the_mount_table_and_the_record() {
         for (name, lines, directory, recorded, expected) in CASES {
             let mounts = share::parse_mounts(&format!("{ROOT}\n{}", lines.join("\n")));
             let state_dir = Path::new("/var/lib/swarmd");
-            let location = locate(
-                Path::new(directory),
-                &mounts,
-                recorded.map(Path::new),
-                state_dir,
-            );
+            let directory = Path::new(directory);
+            let record = recorded.map(|point| record_of(directory, Path::new(point)));
+            let location = locate(directory, &mounts, record.as_ref(), state_dir);
 
             let text = match location {
                 Location::WithState { .. } => "with state".to_owned(),
@@ -244,16 +267,39 @@ mod tests {
     }
 
     #[test]
+    fn bind_mount_of_the_empty_mount_point_does_not_replace_the_mount() {
+        let directory = Path::new("/backups");
+        let mounts_with = |(kind, root): (&str, &str)| {
+            share::parse_mounts(&format!("1 1 0:0 {root} /backups rw - {kind} source rw"))
+        };
+
+        // The type and the root of the recorded mount, and those of the present one.
+        for (old, new, is_missing) in [
+            (("nfs4", "/"), ("ext4", "/mnt/nas"), true),
+            (("xfs", "/"), ("ext4", "/mnt/disk"), true),
+            (("xfs", "/swarm"), ("ext4", "/mnt/disk/swarm"), true),
+            (("xfs", "/swarm"), ("xfs", "/swarm"), false),
+            (("xfs", "/swarm"), ("xfs", "/other"), false),
+            (("nfs4", "/"), ("xfs", "/"), false),
+            (("xfs", "/"), ("cifs", "/swarm"), false),
+            (("ext4", "/mnt/disk"), ("xfs", "/"), false),
+        ] {
+            let record = Record::new(directory, &mounts_with(old)[0]);
+            let state_dir = Path::new("/var/lib/swarmd");
+            let location = locate(directory, &mounts_with(new), Some(&record), state_dir);
+
+            let result = location.require(directory);
+            assert_eq!(result.is_err(), is_missing, "{old:?} to {new:?}");
+        }
+    }
+
+    #[test]
     fn record_protects_its_mount_point_also_through_a_dangling_link() {
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path().canonicalize().unwrap();
         let dir = StateDir::open(root.join("state")).unwrap();
         std::os::unix::fs::symlink("nas/backups", root.join("link")).unwrap();
-        Record::save(
-            &dir,
-            Some(Record::new(&root.join("link"), &root.join("nas"))),
-        )
-        .unwrap();
+        Record::save(&dir, Some(record_of(&root.join("link"), &root.join("nas")))).unwrap();
 
         let record = Record::load(&dir).unwrap();
         assert!(record.is_for(&root.join("link/")) && !record.is_for(&root.join("nas")));

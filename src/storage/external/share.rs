@@ -15,6 +15,9 @@ const LINKS_MAX: usize = 40;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mount {
     pub point: PathBuf,
+    /// The directory of the file system that appears at `point`. It is `/`, unless the mount shows
+    /// only a part, as a bind mount may.
+    pub root: PathBuf,
     pub is_share: bool,
 }
 
@@ -27,34 +30,44 @@ pub(crate) fn is_on_share(path: &Path) -> bool {
 
 /// Returns the mounts of this process, or none if the table is unreadable. Blocks.
 pub(crate) fn read_mounts() -> Vec<Mount> {
-    let table = fs::read("/proc/self/mounts").unwrap_or_default();
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
     parse_mounts(&String::from_utf8_lossy(&table))
 }
 
-/// Parses a table in the format of fstab(5). An `autofs` entry is left out: it only marks the place
-/// at which an automounter will mount something, and stays if that fails.
+/// Parses a table in the format of proc_pid_mountinfo(5). An `autofs` entry is left out: it only
+/// marks the place at which an automounter will mount something, and stays if that fails.
 pub(crate) fn parse_mounts(table: &str) -> Vec<Mount> {
     let mut mounts = Vec::new();
     for line in table.lines() {
-        let mut fields = line.split(' ').skip(1);
-        let (Some(point), Some(kind)) = (fields.next(), fields.next()) else {
+        let mut fields = line.split(' ').skip(3);
+        let (Some(root), Some(point)) = (fields.next(), fields.next()) else {
+            continue;
+        };
+        // A dash ends the optional fields, and the type follows.
+        let Some(kind) = fields.skip_while(|field| *field != "-").nth(1) else {
             continue;
         };
         if kind == "autofs" {
             continue;
         }
 
-        let unescaped = point
-            .replace(r"\040", " ")
-            .replace(r"\011", "\t")
-            .replace(r"\012", "\n")
-            .replace(r"\134", "\\");
         mounts.push(Mount {
-            point: PathBuf::from(unescaped),
+            point: unescape(point),
+            root: unescape(root),
             is_share: SHARE_TYPES.contains(&kind) || kind.starts_with("fuse."),
         });
     }
     mounts
+}
+
+/// Decodes a path in the mount table.
+fn unescape(field: &str) -> PathBuf {
+    let path = field
+        .replace(r"\040", " ")
+        .replace(r"\011", "\t")
+        .replace(r"\012", "\n")
+        .replace(r"\134", "\\");
+    PathBuf::from(path)
 }
 
 /// Returns the mount points of the shares among `mounts`.
@@ -110,10 +123,10 @@ mod tests {
 
     #[test]
     fn shares_are_found_by_their_type() {
-        let mounts = "/dev/vda / ext4 rw 0 0\n\
-                      fusectl /sys/fs/fuse/connections fusectl rw 0 0\n\
-                      nas:/export /mnt/nas nfs4 rw,hard 0 0\n\
-                      user@host: /mnt/my\\040box fuse.sshfs rw 0 0\n";
+        let mounts = "1 1 8:0 / / rw shared:1 - ext4 /dev/vda rw\n\
+                      2 1 0:2 / /sys/fs/fuse/connections rw - fusectl fusectl rw\n\
+                      3 1 0:3 / /mnt/nas rw shared:3 master:2 - nfs4 nas:/export rw,hard\n\
+                      4 1 0:4 / /mnt/my\\040box rw - fuse.sshfs user@host: rw\n";
         let expected = ["/mnt/nas", "/mnt/my box"].map(PathBuf::from);
         assert_eq!(find_shares(parse_mounts(mounts)), expected);
     }

@@ -235,6 +235,29 @@ fn share_that_comes_soon_after_the_start_costs_nothing() {
 }
 
 #[test]
+fn bind_mount_of_the_empty_mount_point_gets_no_backup() {
+    let Some(storage) = Storage::new(Kind::Disk) else {
+        return;
+    };
+    storage.mount();
+    let mut node = Swarmd::start(&["--backup-dir", text(&storage.mount_point)]);
+    node.ctl(&["backup", "create"]);
+    node.stop();
+
+    // This is what systemd does for `ReadWritePaths=`.
+    storage.unmount();
+    let mut mount = Command::new("mount");
+    mount.arg("--bind").args([&storage.mount_point; 2]);
+    assert!(mount.status().unwrap().success());
+
+    node.start_and_wait_ready();
+    let refusal = failure_stderr(&node.ctl_output(&["backup", "create"]));
+    assert_contains(&refusal, &storage.error());
+    storage.assert_mount_point_is_empty();
+    node.stop();
+}
+
+#[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn mount_that_goes_during_the_checkpoint_gets_no_backup() {
     let Some(storage) = Storage::new(Kind::Disk) else {
