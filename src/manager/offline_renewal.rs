@@ -27,7 +27,7 @@ use crate::services::rpc::ca::signer::load_local_signer;
 use crate::storage::Store;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::external;
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
+use crate::storage::open::{RaftStoreOptions, ReadOnlyStores};
 
 /// The result of an offline renewal. Validity periods are `(not_before, not_after)` in Unix
 /// seconds.

@@ -26,7 +26,7 @@ use crate::storage::db::Db;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::failure::FailureKind;
-use crate::storage::recovery::ReadOnlyStores;
+use crate::storage::open::ReadOnlyStores;
 use crate::storage::{OpenError, RaftStoreOptions, Store};
 
 /// Attempts to open the files. One may fail because the manager changes them meanwhile.

@@ -26,7 +26,7 @@ use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::{InterimServer, Listener, bind_remote};
 use crate::storage::dir::ballast;
 use crate::storage::dir::state_dir::StateDir;
-use crate::storage::recovery::OPEN_BYTES_MIN;
+use crate::storage::open::OPEN_BYTES_MIN;
 
 /// The most connections to the remote port that are held at once.
 const CONNECTIONS_MAX: usize = 64;

@@ -20,7 +20,7 @@ use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::safety::PendingJoin;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
-use crate::storage::recovery::ReadOnlyStores;
+use crate::storage::open::ReadOnlyStores;
 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

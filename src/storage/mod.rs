@@ -10,7 +10,7 @@
 //!
 //! The raft log is synced before a write is acknowledged. RocksDB's WAL is not, so after a power
 //! loss the database may have to replay the raft log. That log is therefore compacted only up
-//! to an index that has been flushed to the database's table files. At startup, [`recovery`] checks
+//! to an index that has been flushed to the database's table files. At startup, [`open`] checks
 //! the two against each other and refuses to open if an acknowledged entry may be missing.
 //!
 //! # Layers
@@ -23,7 +23,8 @@
 //! * [`records`]: the tables of the state for which SwarmKit has no kind of object.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
 //! * [`external`]: paths outside the state directory, which may hang.
-//! * [`recovery`], [`snapshot`], [`dek_rotation`], [`backup`], [`inspect`]: operations on all data.
+//! * [`open`], [`salvage`], [`snapshot`], [`dek_rotation`], [`backup`], [`inspect`]: operations on
+//!   all data.
 //!
 //! See `docs/design/storage.md` for the design and its rationale.
 
@@ -40,8 +41,9 @@ pub mod inspect;
 pub mod log;
 mod membership;
 pub(crate) mod metrics;
+pub(crate) mod open;
 pub mod records;
-pub(crate) mod recovery;
+pub(crate) mod salvage;
 pub mod snapshot;
 pub mod store;
 pub(crate) mod tables;
@@ -54,8 +56,8 @@ pub(crate) mod watch;
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
 pub use membership::Membership;
+pub use open::{OpenError, RaftStoreOptions, RaftStores};
 pub use records::{Query, Record, RecordTable, Stored};
-pub use recovery::{OpenError, RaftStoreOptions, RaftStores};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
 pub(crate) use store::history::{ResumeError, ResumedWatch};

@@ -16,7 +16,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{RESTORED_MARKER, RaftLog};
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
+use crate::storage::open::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::{Store, Table};
 
 /// A description of the data that a forced recovery keeps, by which an operator chooses a survivor.

@@ -60,7 +60,7 @@ use crate::storage::dir::remedy::is_systemd_unit;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::dir::{ballast, quarantine};
-use crate::storage::recovery::OPEN_BYTES_MIN;
+use crate::storage::open::OPEN_BYTES_MIN;
 use archive::Archive;
 use launch::Launch;
 pub use mounts::stale_containers;

@@ -25,8 +25,8 @@ use crate::storage::dir::files::if_exists;
 use crate::storage::dir::state_dir::{FILE_MODE, StateDir, create_dir, write_atomic};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, LogPosition};
-use crate::storage::recovery::RaftStoreOptions;
-use crate::storage::recovery::salvage::{self, Contents, Report};
+use crate::storage::open::RaftStoreOptions;
+use crate::storage::salvage::{self, Contents, Report};
 use crate::storage::tables::counts::TableCounts;
 use crate::storage::{By, Table};
 

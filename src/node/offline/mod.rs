@@ -32,8 +32,8 @@ use crate::storage::dir::safety::{Marker, PendingJoin};
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::{Identity, WatermarkFile};
-use crate::storage::recovery::salvage::{self, Report, SalvageError};
-use crate::storage::recovery::{RaftStoreOptions, holds_no_entry};
+use crate::storage::open::{RaftStoreOptions, holds_no_entry};
+use crate::storage::salvage::{self, Report, SalvageError};
 use source::Source;
 
 /// The directory in `quarantine/` in which salvaged data is built.

@@ -14,7 +14,7 @@ use crate::identity::pki::cert::{Certificate, Expiry, Roots};
 use crate::identity::{NodeKey, ParsedKeyFile};
 use crate::node::daemon::settings::Settings;
 use crate::storage::backup::{Backup, BackupError, BackupHeader, NodeFiles, paths};
-use crate::storage::recovery::check_format_text;
+use crate::storage::open::check_format_text;
 
 /// Fails if a manager could not start with the backup's files. Without the unlocked `key`, the
 /// private key is not checked.

@@ -30,7 +30,7 @@ use crate::storage::dir::quarantine;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::inspect::Inspection;
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores, holds_no_entry};
+use crate::storage::open::{RaftStoreOptions, ReadOnlyStores, holds_no_entry};
 
 /// The raft data that a salvage reads.
 pub(super) enum Source {

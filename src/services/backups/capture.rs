@@ -17,7 +17,7 @@ use crate::storage::backup::{BackupError, paths};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::cached::Repairs;
 use crate::storage::dir::state_dir::{FILE_MODE, StateDir};
-use crate::storage::recovery::format_text;
+use crate::storage::open::format_text;
 
 /// The keys and files that belong to a checkpoint.
 pub(super) struct Capture {

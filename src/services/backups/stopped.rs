@@ -22,7 +22,7 @@ use crate::storage::dir::files;
 use crate::storage::dir::quarantine::copy_files;
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::StateDir;
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
+use crate::storage::open::{RaftStoreOptions, ReadOnlyStores};
 
 /// Options for [`back_up_stopped`].
 pub struct OfflineBackupOptions<'a> {

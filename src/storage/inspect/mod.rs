@@ -28,9 +28,9 @@ use super::dir::remedy::shell_word;
 use super::dir::state_dir::{StateDir, StateDirError, require_free};
 use super::log::{LogPosition, Overlay, RESTORED_MARKER, RaftLog};
 use super::membership::Membership;
+use super::open::damaged::{self, Condition};
+use super::open::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::records::RecordTable;
-use super::recovery::damaged::{self, Condition};
-use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot::{self, OutgoingSnapshot};
 use super::tables::diff::diff_table;
 use super::tables::keys::{Index, is_history_row};
@@ -107,7 +107,7 @@ impl Inspection {
 
     /// Fails if a manager would have to wait for disk space before it could start.
     pub fn check_space(&self) -> Result<(), OpenError> {
-        let needed = recovery::space_needed_to_open(&self.dir)?;
+        let needed = open::space_needed_to_open(&self.dir)?;
         let needed = needed.saturating_sub(ballast::held_bytes(&self.dir));
         Ok(require_free(self.dir.path(), needed)?)
     }
@@ -156,7 +156,7 @@ impl Inspection {
     /// Returns whether this is a backup, or a restored backup that was never started.
     pub fn is_backup(&self) -> bool {
         let is_restored = |log: &RaftLog<_>| matches!(log.marker(RESTORED_MARKER), Ok(Some(_)));
-        recovery::missing_log_reason(&self.dir).is_some() || self.log().is_ok_and(is_restored)
+        open::missing_log_reason(&self.dir).is_some() || self.log().is_ok_and(is_restored)
     }
 
     /// Returns problems that do not prevent a start. Reads the whole raft log.
@@ -221,7 +221,7 @@ impl Inspection {
         &self,
         range: RangeInclusive<u64>,
     ) -> Result<impl Iterator<Item = EntryLine>, OpenError> {
-        let applied = recovery::applied_position(self.stores.db.as_ref().ok());
+        let applied = open::applied_position(self.stores.db.as_ref().ok());
         let applied = applied.unwrap_or_default().index;
         Ok(entries::lines(self.log()?, range, applied))
     }
@@ -229,7 +229,7 @@ impl Inspection {
     /// Describes the first corruption in the raft log's files, if any.
     pub fn log_corruption(&self) -> Result<Option<String>, OpenError> {
         let applied = self.stores.status.as_ref().map_or(0, |at| at.index);
-        let corruption = recovery::scan_log(&self.dir, applied)?.corruption;
+        let corruption = open::scan_log(&self.dir, applied)?.corruption;
         Ok(corruption.map(|corruption| corruption.to_string()))
     }
 

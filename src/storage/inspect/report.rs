@@ -12,7 +12,7 @@ use crate::storage::dir::state_dir::{StateDir, is_backup};
 use crate::storage::log::scan;
 use crate::storage::log::{Overlay, RaftLog};
 use crate::storage::membership::GroupMember;
-use crate::storage::recovery::ReadOnlyStores;
+use crate::storage::open::ReadOnlyStores;
 use crate::storage::tables::rows;
 
 /// A summary of a state directory, excluding its objects.

@@ -13,8 +13,8 @@ use crate::storage::db::{ColumnFamily, Db};
 use crate::storage::dir::files::total_file_bytes;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{Overlay, RaftLog};
+use crate::storage::open::{self, ReadOnlyStores};
 use crate::storage::records::encoding::table_name_of_row;
-use crate::storage::recovery::{self, ReadOnlyStores};
 use crate::storage::tables::{Table, rows};
 
 /// Disk usage of a state directory.
@@ -165,7 +165,7 @@ fn reclaimable(dir: &StateDir, stats: &Stats) -> Reclaimable {
     let log_file_bytes: u64 = log_files.map(|files| files.bytes).sum();
     let compacted_bytes = |log: &LogStats| log_file_bytes.saturating_sub(log.entry_bytes);
 
-    let unused = recovery::unused_databases(dir);
+    let unused = open::unused_databases(dir);
     Reclaimable {
         table_file_bytes: stats.families.iter().map(obsolete_bytes).sum(),
         log_file_bytes: stats.log.as_ref().map_or(0, compacted_bytes),

@@ -18,9 +18,9 @@ use crate::storage::db::{
 use crate::storage::dir::files::{children, total_file_bytes};
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::log::{LogPosition, WatermarkFile, scan};
-use crate::storage::recovery::ReadOnlyStores;
+use crate::storage::open::ReadOnlyStores;
 use crate::storage::tables::{auxiliary, rows};
-use crate::storage::{OpenError, StoreError, recovery};
+use crate::storage::{OpenError, StoreError, open};
 
 /// Maximum number of faults listed. Further ones are only counted.
 pub(crate) const LISTED_FAULTS_MAX: usize = 1000;
@@ -155,13 +155,13 @@ pub(super) fn verify(
     on_progress: ProgressFn<'_>,
 ) -> Result<Verification, OpenError> {
     let mut report = Verification::default();
-    match recovery::missing_log_reason(dir) {
+    match open::missing_log_reason(dir) {
         Some(reason) => report.notes.push(reason.to_owned()),
         None => verify_log(dir, stores, &mut report, on_progress)?,
     }
 
     // If `ACTIVE` is unreadable or names no directory, that is reported below as a failure to open.
-    let active = recovery::active_database(dir).unwrap_or_default();
+    let active = open::active_database(dir).unwrap_or_default();
     if let Some(path) = &active {
         let db = stores.db.as_ref().ok();
         let live = db.map(|db| db.table_files()).transpose()?;
@@ -180,7 +180,7 @@ pub(super) fn verify(
     }
 
     if stores.db.is_ok() {
-        for path in recovery::unused_databases(dir) {
+        for path in open::unused_databases(dir) {
             let note = "a database that is no longer in use; the next start removes it";
             report.add_note(&path, note);
         }

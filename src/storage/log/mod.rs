@@ -16,7 +16,7 @@
 //! * A *marker* is a named string stored in the log, such as `RESTORED_MARKER`.
 //! * An *epoch* identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
 //!
-//! Validation at startup, and the choice of a repair, are in `storage::recovery`.
+//! Validation at startup, and the choice of a repair, are in `storage::open`.
 
 mod block_cache;
 mod engine;

@@ -4,7 +4,7 @@ use super::*;
 use crate::storage::crypto::seal::Dek;
 use crate::storage::db::{Db, meta};
 use crate::storage::dir::state_dir::{self, StateDir};
-use crate::storage::recovery::{RaftStoreOptions, RaftStores};
+use crate::storage::open::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::ring;
 use crate::testutil::scale::scaled;
 use crate::testutil::syncs::assert_syncs;

@@ -227,7 +227,7 @@ impl Incoming {
     /// until done or until `should_continue` returns false.
     ///
     /// The caller must then reset the raft log and call [`Store::finish_install`]. After a crash,
-    /// startup recovery does both.
+    /// the next start does both.
     pub fn install(
         &self,
         should_continue: &dyn Fn() -> bool,
@@ -360,7 +360,7 @@ fn install_online(
 }
 
 /// Installs the accepted snapshot, if any. Call it before opening the database and raft log;
-/// recovery then resets that log. Blocks.
+/// opening them then resets that log. Blocks.
 pub(super) fn install_at_startup(
     dir: &StateDir,
     ring: &DekRing,

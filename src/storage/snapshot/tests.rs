@@ -9,7 +9,7 @@ use crate::api::types::{
 };
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::Identity;
-use crate::storage::recovery::{RaftStoreOptions, RaftStores};
+use crate::storage::open::{RaftStoreOptions, RaftStores};
 use crate::storage::store::apply::{CommittedEntry, Payload};
 use crate::storage::store::load::INDEX_ENTRIES_PER_BATCH;
 use crate::storage::store::proposal;

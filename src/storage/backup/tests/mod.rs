@@ -18,7 +18,7 @@ use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{BACKUP_FILE, StateDir};
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::RESTORED_MARKER;
-use crate::storage::recovery::{RaftStoreOptions, RaftStores};
+use crate::storage::open::{RaftStoreOptions, RaftStores};
 use crate::storage::testutil::{TestStore, ring};
 use crate::storage::{StoreError, Table};
 use crate::testutil::syncs::assert_syncs;

@@ -1,14 +1,14 @@
-//! Startup recovery: opens the database and the raft log and checks them against each other.
+//! The opening of the database and the raft log, which checks them against each other.
 //!
 //! Both RocksDB and raft-engine can lose data and still open cleanly. [`RaftStores::open`]
 //! therefore scans the log files, compares the database, log and watermark (a file that records the
 //! durable end of the log), and verifies every unapplied entry before raft starts. A mismatch is
-//! reported with the file and index; it never causes a panic. [`salvage`] rebuilds what is left.
+//! reported with the file and index; it never causes a panic.
+//! [`salvage`](super::salvage) rebuilds what is left.
 
 pub(super) mod damaged;
 mod empty;
 mod read_only;
-pub(crate) mod salvage;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -33,7 +33,7 @@ use super::log::{
 };
 use super::snapshot::{self, SnapshotError};
 use crate::storage::failure::FailureKind;
-use validate::{DiskState, RecoveryAction, check_database_reaches_log, validate};
+use validate::{DiskState, OpenAction, check_database_reaches_log, validate};
 
 pub(crate) use empty::holds_no_entry;
 pub(crate) use read_only::ReadOnlyStores;
@@ -234,7 +234,7 @@ fn reconcile(
 ) -> Result<LogPosition, OpenError> {
     let disk = read_disk_state(db, log, watermark)?;
     match validate(&disk) {
-        RecoveryAction::Start { commit } => {
+        OpenAction::Start { commit } => {
             log.raise_commit(commit);
             if disk.installing.is_some() {
                 db.finish_install()?;
@@ -243,13 +243,13 @@ fn reconcile(
             verified.map_err(|(_, error)| error)?;
             Ok(disk.applied)
         }
-        RecoveryAction::FinishInstall { at } => {
+        OpenAction::FinishInstall { at } => {
             tracing::info!(index = at.index, "finishing snapshot install");
             // After the reset, `validate` does not ask for another.
             log.reset(at)?;
             reconcile(dir, db, log, read_watermark(dir))
         }
-        RecoveryAction::Refuse(rejection) => Err(validation_error(dir, rejection)),
+        OpenAction::Refuse(rejection) => Err(validation_error(dir, rejection)),
     }
 }
 
@@ -315,7 +315,7 @@ fn rewrite_log_files(
     Ok(log)
 }
 
-fn read_watermark(dir: &StateDir) -> Result<Watermark, String> {
+pub(super) fn read_watermark(dir: &StateDir) -> Result<Watermark, String> {
     WatermarkFile::read(&dir.raft_watermark()).map_err(|error| error.to_string())
 }
 

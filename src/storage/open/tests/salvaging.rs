@@ -10,7 +10,7 @@ use crate::api::admin::Epoch;
 use crate::api::types::{Annotations, Cluster, Config, ConfigSpec, Node, NodeRole};
 use crate::storage::inspect::Inspection;
 use crate::storage::log::RESTORED_MARKER;
-use crate::storage::recovery::salvage::{Contents, SalvageError};
+use crate::storage::salvage::{self, Contents, SalvageError};
 use crate::storage::store::proposal;
 use crate::storage::tests::support::{annotations, node};
 use crate::storage::{Action, By, CommittedEntry, Payload, Store, Table};

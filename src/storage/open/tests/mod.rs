@@ -1,4 +1,4 @@
-//! Tests of startup recovery, and helpers that build and corrupt state directories.
+//! Tests of opening the stores, and helpers that build and corrupt state directories.
 
 mod corruption;
 mod database;

@@ -38,7 +38,7 @@ pub(crate) struct DiskState {
 
 /// The action to take at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RecoveryAction {
+pub(crate) enum OpenAction {
     /// Start with this commit index.
     Start {
         commit: u64,
@@ -120,16 +120,16 @@ pub(crate) fn check_database_reaches_log(
 }
 
 /// Chooses the startup action.
-pub(crate) fn validate(disk: &DiskState) -> RecoveryAction {
+pub(crate) fn validate(disk: &DiskState) -> OpenAction {
     if let Err(rejection) = check_database_reaches_log(disk.applied, disk.truncated) {
-        return RecoveryAction::Refuse(rejection);
+        return OpenAction::Refuse(rejection);
     }
     if disk.installing == Some(disk.applied) && disk.truncated != disk.applied {
-        return RecoveryAction::FinishInstall { at: disk.applied };
+        return OpenAction::FinishInstall { at: disk.applied };
     }
     match find_loss(disk) {
-        Some(rejection) => RecoveryAction::Refuse(rejection),
-        None => RecoveryAction::Start {
+        Some(rejection) => OpenAction::Refuse(rejection),
+        None => OpenAction::Start {
             commit: disk.commit.max(disk.applied.index),
         },
     }
@@ -214,19 +214,19 @@ mod tests {
         let mut disk = healthy();
         change(&mut disk);
         match validate(&disk) {
-            RecoveryAction::Refuse(rejection) => rejection,
+            OpenAction::Refuse(rejection) => rejection,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn lagging_commit_index_is_raised_to_the_applied_one() {
-        assert_eq!(validate(&healthy()), RecoveryAction::Start { commit: 18 });
+        assert_eq!(validate(&healthy()), OpenAction::Start { commit: 18 });
         let lagging = DiskState {
             commit: 3,
             ..healthy()
         };
-        assert_eq!(validate(&lagging), RecoveryAction::Start { commit: 15 });
+        assert_eq!(validate(&lagging), OpenAction::Start { commit: 15 });
     }
 
     #[test]
@@ -315,20 +315,20 @@ mod tests {
         };
         assert_eq!(
             validate(&disk),
-            RecoveryAction::FinishInstall {
+            OpenAction::FinishInstall {
                 at: position(50, 4)
             }
         );
         disk.installing = Some(LogPosition { index: 49, term: 4 });
         assert!(matches!(
             validate(&disk),
-            RecoveryAction::Refuse(ValidationError::TailLost { .. })
+            OpenAction::Refuse(ValidationError::TailLost { .. })
         ));
         // Once the log has been reset there is nothing left to finish.
         disk.installing = Some(snapshot);
         (disk.truncated, disk.last) = (position(50, 4), position(50, 4));
         (disk.hard_state_term, disk.term_at_applied) = (4, Some(4));
-        assert_eq!(validate(&disk), RecoveryAction::Start { commit: 50 });
+        assert_eq!(validate(&disk), OpenAction::Start { commit: 50 });
     }
 
     #[test]
@@ -340,6 +340,6 @@ mod tests {
             term_at_watermark: None,
             ..healthy()
         };
-        assert_eq!(validate(&disk), RecoveryAction::Start { commit: 20 });
+        assert_eq!(validate(&disk), OpenAction::Start { commit: 20 });
     }
 }

@@ -17,8 +17,8 @@ use prost::Message as _;
 use prost::bytes::Bytes;
 use raft::eraftpb::EntryType;
 
-use super::damaged::{self, Condition};
-use super::{OpenError, RaftStoreOptions, RaftStores};
+use super::open::damaged::{self, Condition};
+use super::open::{OpenError, RaftStoreOptions, RaftStores, read_watermark};
 use crate::api::admin::Epoch;
 use crate::api::naming::lower;
 use crate::api::types::{Annotations, Extension, Node, NodeRole};
@@ -137,7 +137,7 @@ pub(crate) fn salvage(
 
     // Replay the entries that follow the loaded state, up to the first unreadable entry.
     let store = Store::open(db)?;
-    let watermark = super::read_watermark(source).unwrap_or_default();
+    let watermark = read_watermark(source).unwrap_or_default();
     let mut last = watermark.last.index;
     if let Ok(old_log) = &old_log {
         if !is_foreign_log(old_log, applied) {

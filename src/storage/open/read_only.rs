@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::validate::{RecoveryAction, validate};
+use super::validate::{OpenAction, validate};
 use super::{
     OpenError, RaftStoreOptions, ValidationError, active_database, check_format,
     missing_database_error, read_disk_state, validation_error,
@@ -146,10 +146,10 @@ fn check_startup(
 
     let disk = read_disk_state(db, log, watermark)?;
     match validate(&disk) {
-        RecoveryAction::Start { .. } => {}
+        OpenAction::Start { .. } => {}
         // A snapshot installation was interrupted, so the log's entries are obsolete.
-        RecoveryAction::FinishInstall { at } => log.simulate_reset(at),
-        RecoveryAction::Refuse(rejection) => return Err(validation_error(dir, rejection)),
+        OpenAction::FinishInstall { at } => log.simulate_reset(at),
+        OpenAction::Refuse(rejection) => return Err(validation_error(dir, rejection)),
     }
 
     // A start would apply the remaining entries, so they must be readable.
