@@ -110,6 +110,7 @@
 //! - [`agent`] – the worker side of a node
 //! - [`manager`] – manager startup and wiring
 //! - [`docker_api`] – the swarm part of the Docker Engine API
+//! - [`plan`] – the child process that tries an action on a copy of the cluster
 //! - [`node`] – one node, supervising its agent and its manager
 //! - [`cli`] – helpers for the command-line tools: the control socket, tables, JSON, units
 
@@ -122,6 +123,7 @@ pub mod docker_api;
 pub mod identity;
 pub mod manager;
 pub mod node;
+pub mod plan;
 pub mod raft;
 mod runtime;
 pub mod services;

@@ -10,7 +10,6 @@ mod error;
 mod join;
 pub mod offline_renewal;
 pub(crate) mod plan;
-pub(crate) mod plan_runner;
 mod probe;
 pub mod recovery;
 pub(crate) mod restore;

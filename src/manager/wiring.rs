@@ -288,7 +288,7 @@ pub(crate) fn leader_services(parts: LeaderParts) -> Vec<Arc<dyn LeaderService>>
 
 /// Returns the leader services that decide which tasks run where. A plan runs these on its copy of
 /// the cluster, so they may reach nothing but the store and `plugins`.
-pub(super) fn task_controllers(
+pub(crate) fn task_controllers(
     allocator: Allocator,
     scheduler: SchedulerView,
     plugins: Arc<dyn csi::controller::Connector>,
@@ -313,7 +313,7 @@ pub(super) fn task_controllers(
 }
 
 /// Returns the remaining [`task_controllers`], which start after the dispatcher.
-pub(super) fn late_task_controllers() -> Vec<Arc<dyn LeaderService>> {
+pub(crate) fn late_task_controllers() -> Vec<Arc<dyn LeaderService>> {
     vec![after_restore(control_loop(|_| VolumeEnforcer::default()))]
 }
 

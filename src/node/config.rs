@@ -60,7 +60,7 @@ pub struct NodeConfig {
     /// The volume and secret plugins of this host.
     pub plugins: Plugins,
     /// Enables plans. Each plan runs the current executable as a child process with the argument
-    /// `run-plan`, and the executable must then call [`plan::run`](super::plan::run).
+    /// `run-plan`, and the executable must then call [`plan::run`](crate::plan::run).
     pub plans: Option<PlanOptions>,
     /// Key-encryption settings.
     pub keys: NodeKeys,

@@ -19,7 +19,6 @@ mod interim;
 pub mod leave;
 pub mod locked;
 pub mod offline;
-pub mod plan;
 mod preflight;
 mod remotes;
 mod running;

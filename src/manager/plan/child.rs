@@ -1,4 +1,4 @@
-//! The manager's handle on the child process of a plan. `node::plan` is the other side.
+//! The manager's handle on the child process of a plan. `plan::process` is the other side.
 
 use std::io;
 use std::process::Stdio;

@@ -1,7 +1,7 @@
 //! The `Plans` service, which tries an action on a copy of the cluster.
 //!
 //! The manager catches up with the leader, takes a checkpoint of its store, and starts a child
-//! process that runs the `plan_runner` on it. The child gets the data keys, but no credentials with
+//! process that runs the `plan::runner` on it. The child gets the data keys, but no credentials with
 //! which it could call a node. One task makes all plans, one after the other. However a plan ends,
 //! that task kills the child and removes the files before it answers.
 //!

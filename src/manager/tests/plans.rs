@@ -12,8 +12,8 @@ use crate::api::admin::{
 use crate::api::roles::Role;
 use crate::identity::testutil::TestCluster;
 use crate::identity::tls::connect::control_channel;
-use crate::manager::plan_runner::{ClusterCopy, PlanError, PlanRunner};
 use crate::manager::{Manager, PlanOptions};
+use crate::plan::runner::{ClusterCopy, PlanError, PlanRunner};
 use crate::services::model::restore;
 use crate::storage::testutil::TestStore;
 

@@ -43,7 +43,7 @@ use crate::api::types::{
 };
 use crate::api::{release, stack, task, time};
 use crate::identity::testutil::TestCluster;
-use crate::manager::plan_runner::{ClusterCopy, PlanRunner};
+use crate::plan::runner::{ClusterCopy, PlanRunner};
 use crate::raft::MemberView;
 use crate::services::model::drain::status;
 use crate::services::rpc::control::ControlService;

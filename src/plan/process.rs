@@ -20,6 +20,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 
+use super::runner::{ClusterCopy, PlanRunner, use_virtual_time};
 use crate::api::admin::{Actor, PlanAction, PlanResult, plan_action};
 use crate::api::ids::new_id;
 use crate::api::image_ref::ImageRef;
@@ -32,7 +33,6 @@ use crate::identity::{CertAndKey, Clock, RootCa, SecurityConfig};
 use crate::manager::plan::failed;
 use crate::manager::plan::files::PlanFiles;
 use crate::manager::plan::pipe::{Member, Reply, Setup, read_frame};
-use crate::manager::plan_runner::{ClusterCopy, PlanRunner, use_virtual_time};
 use crate::services::plugins::Plugins;
 use crate::services::rpc::control::{ControlService, DirectReader};
 use crate::services::server::control_socket::ControlSocket;

@@ -1,7 +1,7 @@
 //! The runner of a plan, which does an action to a copy of the cluster and reports its effects.
 //!
 //! A plan has no rules of its own. The real Control service and the real
-//! [controllers](super::wiring::task_controllers) run on the copy. Only their surroundings are
+//! [controllers](crate::manager::wiring::task_controllers) run on the copy. Only their surroundings are
 //! replaced: [`stubs`] take the place of raft and of the storage plugins, and the [`nodes`] do
 //! what they are told without running anything.
 //!
@@ -37,7 +37,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-use super::wiring::{late_task_controllers, task_controllers};
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::plan_action::Kind;
 use crate::api::admin::{
@@ -47,6 +46,7 @@ use crate::api::image_ref::ImageRef;
 use crate::api::types::{Node, Service, Task, node_status};
 use crate::api::{pair, task};
 use crate::identity::SecurityConfig;
+use crate::manager::wiring::{late_task_controllers, task_controllers};
 use crate::raft::MemberView;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::controllers::orchestrator::jobs::schedule::Schedules;
