@@ -97,7 +97,7 @@ impl fmt::Display for Action {
 }
 
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct MigrationSteps {
     /// The actions on this host, in order. Only the first is certain.
     pub actions: Vec<Action>,
     /// The hosts on which the command must run before the cluster can change.
@@ -105,15 +105,15 @@ pub struct Plan {
 }
 
 impl Observation {
-    pub fn plan(&self, direction: Direction) -> Plan {
+    pub fn plan(&self, direction: Direction) -> MigrationSteps {
         match direction {
             Direction::ToSwarmd => self.plan_to_swarmd(),
             Direction::ToEngines => self.plan_to_engines(),
         }
     }
 
-    fn plan_to_swarmd(&self) -> Plan {
-        let mut plan = Plan::default();
+    fn plan_to_swarmd(&self) -> MigrationSteps {
+        let mut plan = MigrationSteps::default();
 
         // Every manager's host needs a `swarmd` before the cluster can switch. Until then, only
         // this host's join is planned.
@@ -147,8 +147,8 @@ impl Observation {
         plan
     }
 
-    fn plan_to_engines(&self) -> Plan {
-        let mut plan = Plan::default();
+    fn plan_to_engines(&self) -> MigrationSteps {
+        let mut plan = MigrationSteps::default();
 
         // Every `swarmd` must allow Engine managers before the first Engine is promoted.
         let local_id = self.cluster.local_status.as_ref().map(|it| &it.node_id);

@@ -1,4 +1,4 @@
-//! `swarmctl migrate` without a subcommand: shows the [`Plan`] of this host, and carries it out.
+//! `swarmctl migrate` without a subcommand: shows and takes the [`MigrationSteps`] of this host.
 
 use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
 use super::checks::{self, Inventory};
 use super::client::Client;
 use super::host::{self, Addresses, Host, STATE_DIR};
-use super::plan::{Action, Membership, Observation, Plan, SocketUsers, is_container_of};
+use super::plan::{Action, Membership, MigrationSteps, Observation, SocketUsers, is_container_of};
 use super::steps::{Direction, RiskPolicy, raft_addr};
 use super::{Migration, STEP_TIMEOUT, TRANSFERS_MAX, ensure_unblocked, poll, print_plan};
 use crate::cluster::backup;
@@ -220,7 +220,7 @@ impl Switch<'_> {
         &self,
         client: &Client,
         observation: &Observation,
-        plan: &Plan,
+        plan: &MigrationSteps,
     ) -> anyhow::Result<Inventory> {
         let read = async || client.inventory(self.direction).await;
         let mut inventory = poll(self.timeout, read).await?;
@@ -586,7 +586,7 @@ fn describe_alias(ip: IpAddr) -> String {
 }
 
 /// Returns the lines of a plan, with the backup and the work on other hosts.
-fn describe(plan: &Plan) -> Vec<String> {
+fn describe(plan: &MigrationSteps) -> Vec<String> {
     let mut lines: Vec<_> = plan.actions.iter().map(Action::to_string).collect();
     if let Some(position) = plan.actions.iter().position(is_cluster_step) {
         lines.insert(position, BACKUP.to_owned());

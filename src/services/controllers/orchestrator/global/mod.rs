@@ -204,7 +204,7 @@ fn needs_tasks(service: &Service) -> bool {
 
 /// The tasks to create, keep, stop and remove for one global service.
 #[derive(Default)]
-struct Plan {
+struct TaskChanges {
     /// IDs of the eligible nodes whose slot needs a new task.
     vacant_nodes: Vec<String>,
     /// The tasks that occupy the slots on eligible nodes, one list per node.
@@ -221,8 +221,8 @@ fn plan(
     tasks: Vec<Arc<Task>>,
     nodes: Vec<Arc<Node>>,
     pass: &mut Pass<GlobalMode>,
-) -> Plan {
-    let mut plan = Plan::default();
+) -> TaskChanges {
+    let mut plan = TaskChanges::default();
 
     // The tasks of a job's earlier runs do not count, and are removed once they have expired.
     let (mut stale, current): (Vec<_>, _) = tasks

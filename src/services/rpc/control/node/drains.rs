@@ -57,7 +57,7 @@ pub(super) async fn drain_node(
     let plan = control
         .list_for_write(move |view| {
             let node = fetch::<Node>(view, &node_id)?;
-            Ok(Plan::new(view, &node, options, Now::system().wall)?)
+            Ok(DrainCourse::new(view, &node, options, Now::system().wall)?)
         })
         .await?;
     if request.dry_run || plan.response.refusal.is_some() {
@@ -74,7 +74,7 @@ fn begin(
     tx: &mut Tx,
     node_id: &str,
     options: Options,
-    plan: Plan,
+    plan: DrainCourse,
 ) -> ControlResult<DrainNodeResponse> {
     let now = tx.stamp().now;
     let mut response = plan.response;
@@ -127,7 +127,7 @@ fn begin(
 }
 
 /// The expected course of a drain.
-struct Plan {
+struct DrainCourse {
     response: DrainNodeResponse,
     /// The cause of each replica that stays, by task ID.
     staying: BTreeMap<String, String>,
@@ -135,14 +135,14 @@ struct Plan {
     drained_ids: BTreeSet<String>,
 }
 
-impl Plan {
+impl DrainCourse {
     fn new(
         view: &ReadTx,
         node: &Node,
         options: Options,
         now: Timestamp,
-    ) -> Result<Plan, StoreError> {
-        let mut plan = Plan {
+    ) -> Result<DrainCourse, StoreError> {
+        let mut plan = DrainCourse {
             response: DrainNodeResponse::default(),
             staying: BTreeMap::new(),
             drained_ids: status::drained_node_ids(view)?,
@@ -549,7 +549,8 @@ mod tests {
             };
             node.status.get_or_insert_default().state = node_status::State::Ready as i32;
             let node = store.update(|tx| tx.create(node)).await.unwrap();
-            let plan = store.view(|view| Plan::new(view, &node, options, Now::system().wall));
+            let plan =
+                store.view(|view| DrainCourse::new(view, &node, options, Now::system().wall));
             plans.push((id, plan.unwrap()));
         }
 
