@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::faulty_group::{Faults, FaultyGroup, Net, write_once};
+use super::faulty_group::{FaultyGroup, write_once};
+use super::network::{Faults, Network};
 use super::*;
 
 /// How long one fault lasts, in ticks: long enough for several elections.
@@ -22,7 +23,7 @@ struct Load {
 }
 
 impl Load {
-    fn start(net: &Net) -> Load {
+    fn start(net: &Network) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let acked_index = Arc::new(AtomicU64::new(0));
         let writers = (0..2).map(|writer| {
@@ -51,7 +52,7 @@ impl Load {
 
 /// Returns the acknowledged writes. Keeps `acked_index` at the highest acknowledged log index.
 fn write_until_stopped(
-    net: &Net,
+    net: &Network,
     stop: &AtomicBool,
     acked_index: &AtomicU64,
     writer: u32,
@@ -71,7 +72,7 @@ fn write_until_stopped(
 
 /// Keeps requesting a read index from each member, and asserts that the index covers every write
 /// acknowledged before the request. Returns the number of successful reads.
-fn read_until_stopped(net: &Net, stop: &AtomicBool, acked_index: &AtomicU64) -> u64 {
+fn read_until_stopped(net: &Network, stop: &AtomicBool, acked_index: &AtomicU64) -> u64 {
     let mut read_count = 0;
     while !stop.load(Ordering::SeqCst) {
         let members: Vec<Handle> = net

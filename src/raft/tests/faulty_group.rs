@@ -1,148 +1,15 @@
-//! Threaded members on an in-memory network that drops, delays and reorders messages.
+//! A group of threaded members that crash and restart, on a faulty [`Network`].
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-
+use super::network::Network;
 use super::*;
-use crate::api::raftpb;
-use crate::raft::convert;
-
-/// The injected network faults.
-#[derive(Default)]
-pub(crate) struct Faults {
-    /// Members that can neither send nor receive.
-    pub isolated: BTreeSet<u64>,
-    /// Directed `(from, to)` links that drop everything.
-    pub cut_links: BTreeSet<(u64, u64)>,
-    pub loss_percent: u32,
-    /// The maximum random delay, which reorders messages.
-    pub delay_max: Duration,
-}
-
-impl Faults {
-    fn allows(&self, from: u64, to: u64) -> bool {
-        !self.isolated.contains(&from)
-            && !self.isolated.contains(&to)
-            && !self.cut_links.contains(&(from, to))
-    }
-}
-
-/// A message in transit: delivery time, sequence number, recipient's raft ID and encoded message.
-/// `Reverse` makes a max-heap return the earliest first.
-type InTransit = Reverse<(Instant, u64, u64, Vec<u8>)>;
-
-/// The network that all members share.
-#[derive(Clone)]
-pub(crate) struct Net {
-    /// The running members and their state machines, by raft ID.
-    pub members: Arc<Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>>,
-    pub faults: Arc<Mutex<Faults>>,
-    rng: Arc<Mutex<StdRng>>,
-    /// The channel to the delivery thread: delivery time, recipient's raft ID and encoded message.
-    wire: crossbeam_channel::Sender<(Instant, u64, Vec<u8>)>,
-}
-
-impl Net {
-    fn new(seed: u64) -> Net {
-        let (wire, outgoing) = crossbeam_channel::unbounded();
-        let net = Net {
-            members: Arc::default(),
-            faults: Arc::default(),
-            rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))),
-            wire,
-        };
-        let members = net.members.clone();
-        std::thread::spawn(move || deliver_messages(&outgoing, &members));
-        net
-    }
-
-    pub(crate) fn heal(&self) {
-        *self.faults.lock() = Faults::default();
-    }
-
-    /// Returns a member that reports itself as leader, its raft term and its state machine.
-    pub(crate) fn leader(&self) -> Option<(Handle, u64, RecordingMachine)> {
-        let members = self.members.lock();
-        members.values().find_map(|(member, machine)| {
-            let term = member.leadership().borrow().term()?;
-            Some((member.clone(), term, machine.clone()))
-        })
-    }
-}
-
-/// Delivers messages when they are due, until all senders are dropped.
-fn deliver_messages(
-    outgoing: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
-    members: &Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>,
-) {
-    let mut in_flight: BinaryHeap<InTransit> = BinaryHeap::new();
-    let mut sequence = 0;
-    loop {
-        let idle_deadline = Instant::now() + Duration::from_secs(1);
-        let deliver_at = in_flight
-            .peek()
-            .map_or(idle_deadline, |Reverse((deliver_at, ..))| *deliver_at);
-        match outgoing.recv_deadline(deliver_at) {
-            Ok((deliver_at, to, bytes)) => {
-                sequence += 1;
-                in_flight.push(Reverse((deliver_at, sequence, to, bytes)));
-            }
-            Err(crossbeam_channel::RecvTimeoutError::Timeout) => {}
-            Err(crossbeam_channel::RecvTimeoutError::Disconnected) => return,
-        }
-
-        while in_flight
-            .peek()
-            .is_some_and(|Reverse((deliver_at, ..))| *deliver_at <= Instant::now())
-        {
-            let Some(Reverse((_, _, to, bytes))) = in_flight.pop() else {
-                break;
-            };
-            let receiver = members.lock().get(&to).map(|(member, _)| member.clone());
-            let message: raftpb::Message = prost::Message::decode(bytes.as_slice()).unwrap();
-            if let Some(receiver) = receiver {
-                receiver.step(convert::message_from_wire(message).unwrap());
-            }
-        }
-    }
-}
-
-/// The network as one member sees it.
-struct NetworkOutbox(Net);
-
-impl Outbox for NetworkOutbox {
-    fn send(&mut self, messages: Vec<raftpb::Message>) {
-        let faults = self.0.faults.lock();
-        let mut rng = self.0.rng.lock();
-        for message in messages {
-            let is_lost = rng.random_range(0..100) < faults.loss_percent;
-            if is_lost || !faults.allows(message.from(), message.to()) {
-                continue;
-            }
-            let delay = faults.delay_max.mul_f64(rng.random_range(0.0..=1.0));
-            let bytes = prost::Message::encode_to_vec(&message);
-            let _ = self
-                .0
-                .wire
-                .send((Instant::now() + delay, message.to(), bytes));
-        }
-    }
-
-    fn is_reachable(&self, raft_id: u64) -> Option<bool> {
-        let is_running = self.0.members.lock().contains_key(&raft_id);
-        Some(is_running && !self.0.faults.lock().isolated.contains(&raft_id))
-    }
-}
 
 /// A group, and every state machine that ever belonged to it.
 pub(crate) struct FaultyGroup {
     pub nodes: BTreeMap<u64, TestMember>,
-    pub net: Net,
+    pub net: Network,
     machines: Vec<RecordingMachine>,
 }
 
@@ -150,7 +17,7 @@ impl FaultyGroup {
     pub(crate) fn new(count: u64, seed: u64) -> FaultyGroup {
         let mut group = FaultyGroup {
             nodes: BTreeMap::new(),
-            net: Net::new(seed),
+            net: Network::new(seed).reporting_reachability(),
             machines: Vec::new(),
         };
         let records: Vec<RaftMember> = (1..=count).map(raft_member).collect();
@@ -166,7 +33,7 @@ impl FaultyGroup {
         // The log is never compacted, because this network carries no snapshots.
         machine.0.with(|recording| recording.retention.interval = 0);
         self.machines.push(machine.clone());
-        let outbox = Box::new(NetworkOutbox(self.net.clone()));
+        let outbox = Box::new(self.net.clone());
         let node = TestMember::start_as(id, log, machine.clone(), outbox);
         let entry = (node.member.clone(), machine);
         self.net.members.lock().insert(id, entry);
@@ -295,7 +162,7 @@ pub(crate) fn requests(machine: &RecordingMachine) -> Vec<(u64, Vec<u8>)> {
 }
 
 /// Attempts one write on the leader. Returns its index if it was acknowledged.
-pub(crate) fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
+pub(crate) fn write_once(net: &Network, data: &[u8]) -> Option<u64> {
     let Some((member, term, machine)) = net.leader() else {
         std::thread::sleep(Duration::from_millis(1));
         return None;

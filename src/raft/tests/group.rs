@@ -1,56 +1,12 @@
 //! Tests of raft groups whose members run on real threads and use an in-memory network.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use parking_lot::Mutex;
-
+use super::network::Network;
 use super::*;
-use crate::api::raftpb;
 use crate::raft::config::Retention;
-use crate::raft::convert;
 use crate::raft::error::RaftError;
 use crate::raft::inbox::Request;
-use crate::raft::transport::handshake::Capabilities;
-
-/// Carries messages between members, as bytes, and can cut members off.
-#[derive(Clone, Default)]
-struct Network {
-    members: Arc<Mutex<BTreeMap<u64, Handle>>>,
-    isolated: Arc<Mutex<BTreeSet<u64>>>,
-    /// Directed links `(from, to)` that drop every message.
-    cut_links: Arc<Mutex<BTreeSet<(u64, u64)>>>,
-    /// The members that report a disk fault.
-    faulty: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-impl Outbox for Network {
-    fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
-        self.faulty.lock().contains(&raft_id).then(|| {
-            Arc::new(Capabilities {
-                fault: "database is corrupt".into(),
-                ..Default::default()
-            })
-        })
-    }
-
-    fn send(&mut self, messages: Vec<raftpb::Message>) {
-        // Held throughout, so that no message is delivered after a test has cut its link.
-        let (isolated, cut_links) = (self.isolated.lock(), self.cut_links.lock());
-        for message in messages {
-            let (from, to) = (message.from(), message.to());
-            if isolated.contains(&from) || isolated.contains(&to) || cut_links.contains(&(from, to))
-            {
-                continue;
-            }
-            let bytes = prost::Message::encode_to_vec(&message);
-            let message: raftpb::Message = prost::Message::decode(bytes.as_slice()).unwrap();
-            let receiver = self.members.lock().get(&message.to()).cloned();
-            if let Some(receiver) = receiver {
-                receiver.step(convert::message_from_wire(message).unwrap());
-            }
-        }
-    }
-}
 
 /// An election timeout, in ticks, long enough for scheduling delays on a busy machine.
 const LONG_ELECTION_TICKS: usize = 50;
@@ -71,7 +27,7 @@ impl Group {
 
     /// Starts a group. `adjust` gets each member's raft ID and settings.
     fn with(members: u64, adjust: impl Fn(u64, &mut Config)) -> Group {
-        let network = Network::default();
+        let network = Network::new(/* seed */ 0);
         let records: Vec<_> = (1..=members).map(raft_member).collect();
         let (hard_state, entries) = initial_log(&records);
         let nodes = (1..=members).map(|id| {
@@ -79,7 +35,8 @@ impl Group {
             let outbox = Box::new(network.clone());
             let adjust = |config: &mut Config| adjust(id, config);
             let node = TestMember::start_with(id, log, RecordingMachine::default(), outbox, adjust);
-            network.members.lock().insert(id, node.member.clone());
+            let entry = (node.member.clone(), node.machine.clone());
+            network.members.lock().insert(id, entry);
             node
         });
         Group {
@@ -162,7 +119,7 @@ fn group_replicates_and_survives_leader_loss() {
 
     // Cut the leader off with a write in flight: unlike `write`, `propose` only queues it. Then
     // wait for a leader other than the old one.
-    group.network.isolated.lock().insert(old_leader_id);
+    group.network.faults.lock().isolated.insert(old_leader_id);
     leader.propose(term, b"cut off").unwrap();
     let (new_leader, new_term) = group.wait_for_leader(Some(old_leader_id));
     assert!(new_term > term);
@@ -186,7 +143,7 @@ fn group_replicates_and_survives_leader_loss() {
     );
 
     // The old leader catches up after its return.
-    group.network.isolated.lock().clear();
+    group.network.faults.lock().isolated.clear();
     leader.machine.wait_for(b"second");
 
     // Its term has begun and ended exactly once.
@@ -240,7 +197,7 @@ fn reads_are_confirmed_by_a_quorum() {
     assert!(read_indexes.0.unwrap() >= index && read_indexes.1.unwrap() >= index);
 
     let old_leader_id = leader.member.raft_id();
-    group.network.isolated.lock().insert(old_leader_id);
+    group.network.faults.lock().isolated.insert(old_leader_id);
     let result = block_on(leader.member.confirm_leader());
     assert_eq!(result, Err(ProposeError::LostLeadership));
 
@@ -325,7 +282,7 @@ fn leader_low_on_disk_space_transfers_leadership() {
 fn leadership_is_not_transferred_to_a_faulty_member() {
     for (faulty, healthy) in [(2, 3), (3, 2)] {
         let group = Group::with_election_ticks(3, ENDLESS_ELECTION_TICKS);
-        group.network.faulty.lock().insert(faulty);
+        group.network.faulty_disks.lock().insert(faulty);
         let (leader, _) = group.elect_first();
         // The call may time out on a busy machine, but the transfer continues.
         let _ = block_on(leader.member.transfer_leadership());
@@ -346,7 +303,7 @@ fn only_a_forced_removal_skips_the_verification() {
     assert_eq!(result, Err(RaftError::Unverified("bad block".into())));
     assert_eq!(leader.configuration().len(), 3);
 
-    group.network.isolated.lock().insert(2);
+    group.network.faults.lock().isolated.insert(2);
     leader.set_force_demotion("node2", true);
     block_on(leader.remove_member(2)).unwrap();
     assert_eq!(leader.configuration().len(), 2);
@@ -431,8 +388,8 @@ impl Partition {
             }
             Partition::Healed => {}
         }
-        *group.network.isolated.lock() = isolated;
-        *group.network.cut_links.lock() = cut_links;
+        let mut faults = group.network.faults.lock();
+        (faults.isolated, faults.cut_links) = (isolated, cut_links);
     }
 }
 
@@ -538,8 +495,9 @@ fn group_resumes_when_a_quorum_returns() {
         .collect();
     group
         .network
-        .isolated
+        .faults
         .lock()
+        .isolated
         .extend(isolated_ids.iter().copied());
     leader.propose(term, b"no quorum").unwrap();
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
@@ -550,7 +508,12 @@ fn group_resumes_when_a_quorum_returns() {
         );
         assert_eq!(node.member.leadership().borrow().term(), None);
     }
-    group.network.isolated.lock().remove(&isolated_ids[0]);
+    group
+        .network
+        .faults
+        .lock()
+        .isolated
+        .remove(&isolated_ids[0]);
     let has_written = (0..100).any(|_| {
         let (new_leader, term) = group.wait_for_leader(None);
         term > 0 && try_write(new_leader, term, b"after")
@@ -606,7 +569,7 @@ fn exited_leader_is_replaced_without_a_timeout() {
     // Member 2 gets false reports that the other follower, and then the leader, has exited.
     // It receives no heartbeat until the test has seen it forget the leader.
     let leaderless = |role| (role == Leadership::Follower { leader: None }).then_some(());
-    group.network.cut_links.lock().insert((1, 2));
+    group.network.faults.lock().cut_links.insert((1, 2));
     followers[0]
         .member
         .report(Request::PeerExited { raft_id: 3 });
@@ -614,16 +577,16 @@ fn exited_leader_is_replaced_without_a_timeout() {
         .member
         .report(Request::PeerExited { raft_id: 1 });
     followers[0].wait_for_role(leaderless);
-    group.network.cut_links.lock().clear();
+    group.network.faults.lock().cut_links.clear();
     followers[0]
         .wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     std::thread::sleep(TICK * 10);
     // Member 3 misses this write, so it cannot win the next election or split the vote.
-    group.network.cut_links.lock().insert((1, 3));
+    group.network.faults.lock().cut_links.insert((1, 3));
     leader.write(term, b"second");
     assert_eq!(group.wait_for_leader(None).1, term);
 
-    group.network.isolated.lock().insert(1);
+    group.network.faults.lock().isolated.insert(1);
     followers[1]
         .member
         .report(Request::PeerExited { raft_id: 1 });
@@ -634,7 +597,7 @@ fn exited_leader_is_replaced_without_a_timeout() {
     let (new_leader, new_term) = group.wait_for_leader(Some(1));
     assert!(new_term > term);
     new_leader.write(new_term, b"third");
-    group.network.isolated.lock().clear();
+    group.network.faults.lock().isolated.clear();
     leader.machine.wait_for(b"third");
     group.stop();
 }

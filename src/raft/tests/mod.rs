@@ -5,6 +5,7 @@ mod faults;
 mod faulty_group;
 mod group;
 mod members;
+mod network;
 mod on_disk;
 mod rejections;
 mod rpc;
