@@ -2,7 +2,9 @@
 //!
 //! [`Node::step`] runs one iteration. It takes a batch from the inbox and the current time, and it
 //! never sleeps or waits for another thread. The raft thread (`start`) and the simulator both drive
-//! it. Each submodule owns one part of the state and returns actions, which `Node` carries out.
+//! it. Each submodule owns one part of the state. Most only return actions, which `Node` carries
+//! out. But the functions of `election` change the raft-rs state that `Node` lends them, and
+//! `divergence` and `rollback` write their own markers to the log.
 //!
 //! The order within an iteration matters:
 //!
