@@ -63,7 +63,8 @@ pub(super) struct Now {
 pub(super) enum Action {
     /// Make a backup, and report its [`Outcome`].
     BackUp(Cause),
-    /// Ask again after this time, or as soon as the facts may have changed.
+    /// Ask again after this time, or as soon as the facts may have changed. `Duration::MAX` means
+    /// that only a change of the facts ends the wait.
     Wait(Reason, Duration),
     /// End the schedule, because backups of a wrong state would displace the good ones. Both a
     /// rejoin and a forced recovery start a new schedule.

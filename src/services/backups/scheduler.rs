@@ -79,14 +79,16 @@ impl Scheduler {
         let mut schedule = Schedule::new(interval);
         let mut search = LayoutSearch::default();
         let mut listings = self.directory.subscribe();
-        let mut has_begun = false;
+        let mut has_joined = false;
+        let mut is_paused = false;
         loop {
             // A restore begins before the manager starts, so the cluster cannot pause later. An idle
             // manager therefore need not read the store every second.
-            let has_joined = has_begun || self.has_joined(live);
-            let is_paused = !has_begun && self.context.is_paused();
-            has_begun = has_joined && !is_paused;
-            if has_begun {
+            if !has_joined || is_paused {
+                has_joined = self.has_joined(live);
+                is_paused = self.context.is_paused();
+            }
+            if has_joined && !is_paused {
                 self.search_layout(&mut search, live, path).await;
             }
 
@@ -152,7 +154,7 @@ impl Scheduler {
     }
 
     /// Returns whether this manager has caught up with the cluster and, with autolock, has encrypted
-    /// its key. An earlier backup would lack objects, or give away the secrets.
+    /// its key.
     fn has_joined(&self, live: &Live) -> bool {
         let Live { store, member } = live;
         let Ok(Some(cluster)) = store.view(default_cluster) else {
@@ -213,7 +215,7 @@ impl Scheduler {
         let needed = bytes.saturating_add(SPARE_BYTES_MIN);
         let measure = move |worker: &Worker| {
             let target = require_allowed(worker.directory(), needed, Allowance::Unprivileged);
-            let source = backup::require_reserve(&state_dir, 0);
+            let source = backup::require_free(&state_dir, backup::RESERVE_BYTES);
             !matches!(target, Err(StateDirError::NoSpace { .. }))
                 && !matches!(source, Err(BackupError::NoSpace(_)))
         };

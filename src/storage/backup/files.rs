@@ -122,11 +122,6 @@ impl Writer<'_> {
     }
 }
 
-/// Fails unless `RESERVE_BYTES` plus `extra` bytes are free in a manager's state directory.
-pub(crate) fn require_reserve(state_dir: &Path, extra: u64) -> Result<(), BackupError> {
-    require_free(state_dir, RESERVE_BYTES.saturating_add(extra))
-}
-
 /// Fails unless `needed` bytes are available on the file system of `dir`.
 pub(crate) fn require_free(dir: &Path, needed: u64) -> Result<(), BackupError> {
     require_allowed(dir, needed, Allowance::Privileged)

@@ -43,7 +43,7 @@ pub mod write;
 
 pub use cipher::Passphrase;
 pub use error::BackupError;
-pub(crate) use files::{RESERVE_BYTES, RESERVE_BYTES_MIN, require_free, require_reserve};
+pub(crate) use files::{RESERVE_BYTES, RESERVE_BYTES_MIN, require_free};
 pub use manifest::{BackupHeader, Digests, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};

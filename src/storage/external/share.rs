@@ -83,6 +83,7 @@ pub(crate) fn resolve(path: &Path) -> PathBuf {
     resolve_until(path, &[])
 }
 
+/// Returns whether resolving `path` reaches one of `mount_points`.
 fn leads_to_any(path: &Path, mount_points: &[PathBuf]) -> bool {
     mount_points.contains(&resolve_until(path, mount_points))
 }
