@@ -309,7 +309,9 @@ impl Manager {
     }
 }
 
-/// Returns the voters that remain if the group has a quorum with this member, and none without it.
+/// Returns the remaining voters if stopping this member loses a quorum that the group has now.
+///
+/// While `uptime` is within the start period, a silent voter counts as running.
 /// A demoted member is no voter, and the only manager leaves no group behind.
 fn quorum_lost_by_stop(status: &Status, uptime: Duration) -> Option<QuorumStatus> {
     let voters = status.members.iter().filter(|member| !member.learner);

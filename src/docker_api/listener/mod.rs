@@ -161,7 +161,7 @@ impl Listener {
         }
     }
 
-    /// Serves HTTP/1.1 until the future is dropped. `name` is the listener's name in the history.
+    /// Serves connections until the future is dropped. `name` is the listener's name in the history.
     pub(crate) async fn serve(
         self,
         name: String,

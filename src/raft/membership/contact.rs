@@ -7,7 +7,8 @@
 //! unreachable at once.
 //!
 //! The rules read only fields that every version reports, so they also hold for the status of an
-//! older manager during an upgrade.
+//! older manager during an upgrade. Version 0.8 counts its uptime from before it opens its data, so
+//! its period may end early.
 
 use std::time::Duration;
 

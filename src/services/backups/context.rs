@@ -51,8 +51,7 @@ impl Context {
         &self.parts.options
     }
 
-    /// Returns whether the schedule waits for the end of a restore. The operator may have restored
-    /// the wrong backup, and a backup of that state would then pass for the newest.
+    /// Returns whether the schedule waits for the end of a restore.
     pub(super) fn is_paused(&self) -> bool {
         let Ok(live) = self.live() else {
             return false;

@@ -286,7 +286,7 @@ pub(super) fn check_data_root(
     data_root: &DataRootFacts,
 ) -> Result<(), Refusal> {
     // A disk that was mounted late has the mark, but the Engine knows none of its volumes. If the
-    // disk cannot be read, the next step says so.
+    // swarm state cannot be read, the daemon ID and the mark decide.
     if data_root.has_swarm_state == Ok(true) {
         return Err(Refusal::DataRootLate);
     }

@@ -48,7 +48,7 @@ pub(crate) struct Observation {
     pub role: Role,
     /// The current findings, critical ones first.
     pub findings: Vec<Finding>,
-    /// Further findings, which the maintenance of a host explains.
+    /// Further findings, which the maintenance of a host or this manager's join explains.
     pub in_maintenance: Vec<Finding>,
     /// The open findings, as a leader has last recorded them.
     pub recorded: Vec<Finding>,
