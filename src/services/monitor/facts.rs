@@ -72,13 +72,16 @@ impl From<ManagerFacts> for Manager {
 
 impl Manager {
     /// Returns whether pairing fails only because the Engine may still be starting. At boot, Docker
-    /// and `swarmd` start in any order. A failure with a known remedy does not end by itself.
+    /// and `swarmd` start in any order.
     pub(crate) fn awaits_engine(&self) -> bool {
-        let host = &self.host;
         contact::has_just_started(&self.status)
-            && !host.pairing_error.is_empty()
-            && host.pairing_command.is_none()
-            && host.missing_data_root.is_none()
+            && !self.host.pairing_error.is_empty()
+            && !self.has_pairing_remedy()
+    }
+
+    /// Returns whether pairing has failed, and names the commands with which the operator mends it.
+    pub(crate) fn has_pairing_remedy(&self) -> bool {
+        self.host.pairing_command.is_some() || self.host.missing_data_root.is_some()
     }
 
     /// Returns the seconds since the latest complete backup began.

@@ -46,11 +46,10 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
 
         // Starting Docker would not help an Engine that lacks its data, or needs a command before it
         // can join. `check_host` reports those.
-        let has_own_remedy = checks.facts.managers().any(|manager| {
-            let host = &manager.host;
-            manager.status.node_id == *member_id
-                && (host.missing_data_root.is_some() || host.pairing_command.is_some())
-        });
+        let has_own_remedy = checks
+            .facts
+            .managers()
+            .any(|manager| manager.status.node_id == *member_id && manager.has_pairing_remedy());
         if has_own_remedy {
             continue;
         }
