@@ -108,6 +108,7 @@ pub(crate) fn check_path(
             node_id,
             ?from,
             method,
+            reason,
             "paired Engine must call its own manager"
         );
     }
