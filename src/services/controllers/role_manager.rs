@@ -42,8 +42,9 @@ const NODES_PER_PASS_MAX: usize = 64;
 
 /// Returns the leader service that promotes and demotes nodes.
 pub(crate) fn role_manager(group: Arc<dyn Group>) -> Arc<dyn LeaderService> {
-    control_loop(move |_| RoleReconciler {
+    control_loop(move |term| RoleReconciler {
         group: group.clone(),
+        term_start: term.store.applied(),
         queue: BTreeMap::new(),
         backoffs: BTreeMap::new(),
         rekeyed: Arc::default(),
@@ -53,6 +54,8 @@ pub(crate) fn role_manager(group: Arc<dyn Group>) -> Arc<dyn LeaderService> {
 /// The role reconciler. Its memory is proportional to the number of nodes and members.
 struct RoleReconciler {
     group: Arc<dyn Group>,
+    /// The applied index at the start of the leadership term, before the dispatcher has started.
+    term_start: u64,
     /// Time of the next attempt, by node ID.
     queue: BTreeMap<String, Instant>,
     /// Retry backoff of blocked nodes.
@@ -64,6 +67,7 @@ struct RoleReconciler {
 /// The IDs of the nodes to reconcile in one pass.
 struct Pass {
     group: Arc<dyn Group>,
+    term_start: u64,
     nodes: Vec<String>,
     rekeyed: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -80,10 +84,15 @@ impl Pass {
             return Ok(Replacement::Done);
         }
 
-        let members = self.group.members().unwrap_or_default();
-        let is_reachable =
-            members::of_node(&members, &node.id).is_some_and(|member| member.reachable);
-        let outcome = engine_key::replace(store, node, is_reachable).await?;
+        let is_reachable = || {
+            let members = self.group.members().unwrap_or_default();
+            members::of_node(&members, &node.id).is_some_and(|member| member.reachable)
+        };
+        if is_reachable() {
+            engine_key::wait_for_session(store, node, self.term_start).await?;
+        }
+
+        let outcome = engine_key::replace(store, node, is_reachable()).await?;
         if outcome == Replacement::Done {
             self.rekeyed.lock().insert(node.id.clone());
         }
@@ -161,6 +170,7 @@ impl Reconciler for RoleReconciler {
         }
         Some(Pass {
             group: self.group.clone(),
+            term_start: self.term_start,
             nodes,
             rekeyed: self.rekeyed.clone(),
         })

@@ -22,7 +22,7 @@ use crate::identity::auth::audit::{Audit, warn_limited};
 use crate::identity::pki::cert::{Certificate, sha256};
 use crate::identity::pki::issue::LEAF_BACKDATE;
 use crate::identity::tls::connect::Connection;
-use crate::storage::{Interest, Store, StoreError, Table, Tx};
+use crate::storage::{Interest, Store, StoreError, StoreObject as _, Table, Tx};
 
 pub(crate) const NOT_LOCAL: &str =
     "autolock is on, so only the manager of this host may serve it, once that runs unlocked";
@@ -32,6 +32,8 @@ const RETIRED: &str = "this key was on the disk of an autolocked manager; to rep
 const SESSION_METHOD: &str = "/docker.swarmkit.v1.Dispatcher/Session";
 
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for an Engine to find its way to a new leader. Each wrong manager costs it a second.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for an Engine to fetch its new certificate, before its manager may stop.
 const FETCH_TIME: Duration = Duration::from_secs(2);
 
@@ -161,6 +163,39 @@ pub(crate) enum Replacement {
     Pending,
 }
 
+/// With autolock on, waits until the Engine that is paired with `manager` has registered with this
+/// leader or is down, for at most [`SESSION_TIMEOUT`]. `term_start` is the applied index at which
+/// the leadership term began.
+///
+/// A key should be retired only after that. Other managers send an Engine without a session to its
+/// own manager, but refuse a retired key outright. The Engine then tries managers at random, with a
+/// growing delay, and may be marked down before it finds its own. The demotion of a leader always
+/// comes at such a moment, because it begins with a transfer of leadership.
+pub(crate) async fn wait_for_session(
+    store: &Store,
+    manager: &Node,
+    term_start: u64,
+) -> Result<(), StoreError> {
+    let Some(engine_id) = pair::engine_id(manager) else {
+        return Ok(());
+    };
+    if !is_autolock_on(store)? {
+        return Ok(());
+    }
+
+    // Every leader first marks the nodes as unknown, so a ready node that has not been written in
+    // this term shows only a session with an earlier leader.
+    let is_settled = |engine: &Node| match engine.status().state() {
+        node_status::State::Ready => engine.version() > term_start,
+        node_status::State::Down => true,
+        node_status::State::Unknown | node_status::State::Disconnected => false,
+    };
+    let settled = wait_for_engine(store, engine_id, is_settled);
+    tokio::time::timeout(SESSION_TIMEOUT, settled)
+        .await
+        .unwrap_or(Ok(()))
+}
+
 /// Retires the key of the Engine that is paired with `manager`, if autolock is on. Waits for its
 /// replacement if the manager `is_reachable`.
 pub(crate) async fn replace(
@@ -188,7 +223,8 @@ pub(crate) async fn replace(
         return Ok(Replacement::HostAway);
     }
 
-    match tokio::time::timeout(REPLACEMENT_TIMEOUT, wait_for_new_key(store, engine_id)).await {
+    let replaced = wait_for_engine(store, engine_id, has_new_key);
+    match tokio::time::timeout(REPLACEMENT_TIMEOUT, replaced).await {
         Ok(result) => result?,
         Err(_) => return Ok(Replacement::Pending),
     }
@@ -235,16 +271,22 @@ fn retire(tx: &mut Tx, engine_id: &str) -> Result<Option<Arc<Node>>, StoreError>
     tx.update(engine).map(Some)
 }
 
-async fn wait_for_new_key(store: &Store, engine_id: &str) -> Result<(), StoreError> {
+fn has_new_key(engine: &Node) -> bool {
+    let retired = pair::retired_keys(engine).unwrap_or_default();
+    issued_certificate(engine).is_some_and(|issued| !is_retired(&retired, &issued))
+}
+
+/// Waits until an Engine's node meets `condition`, or has been removed.
+async fn wait_for_engine(
+    store: &Store,
+    engine_id: &str,
+    condition: impl Fn(&Node) -> bool,
+) -> Result<(), StoreError> {
     let interests = [Interest::Object(Table::Node, engine_id.to_owned())];
     loop {
         let (engine, mut events) =
             store.view_and_watch(&interests, |view| view.get::<Node>(engine_id));
-        let Some(engine) = engine? else {
-            return Ok(());
-        };
-        let retired = pair::retired_keys(&engine).unwrap_or_default();
-        if issued_certificate(&engine).is_some_and(|issued| !is_retired(&retired, &issued)) {
+        if engine?.is_none_or(|engine| condition(&engine)) {
             return Ok(());
         }
         events.recv().await.map_err(|_| StoreError::Closed)?;
@@ -351,6 +393,36 @@ mod tests {
             assert!(fixture.admits(&key, "127.0.0.1", "m2", method), "{method}");
             assert!(!fixture.admits(&key, "10.0.0.9", "m2", method), "{method}");
             assert!(!fixture.admits(&key, "127.0.0.1", "m1", method), "{method}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_leader_waits_for_the_engines_session() {
+        use node_status::State::{Down, Ready, Unknown};
+
+        let fixture = Fixture::new().await;
+        let store = fixture.store.store();
+        let set_state = |state| {
+            fixture
+                .edit_engine(move |engine| engine.status.get_or_insert_default().set_state(state))
+        };
+        set_state(Ready).await;
+        let term_start = store.applied();
+
+        for (case, state, waits) in [
+            ("ready in an earlier term", None, true),
+            ("not registered yet", Some(Unknown), true),
+            ("registered", Some(Ready), false),
+            ("down", Some(Down), false),
+        ] {
+            if let Some(state) = state {
+                set_state(state).await;
+            }
+            let started = tokio::time::Instant::now();
+            wait_for_session(&store, &fixture.manager, term_start)
+                .await
+                .unwrap();
+            assert_eq!(started.elapsed() >= SESSION_TIMEOUT, waits, "{case}");
         }
     }
 
