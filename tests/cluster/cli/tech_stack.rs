@@ -39,9 +39,9 @@ fn locked_versions() -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn no_duplicate_core_crates_or_second_crypto_library() {
+fn no_duplicate_core_crates_or_second_tls_library() {
     let packages = locked_versions();
-    for unwanted in ["aws-lc-sys", "openssl-sys", "native-tls"] {
+    for unwanted in ["openssl-sys", "native-tls"] {
         assert!(!packages.contains_key(unwanted), "{unwanted}");
     }
     for core_crate in [
@@ -51,6 +51,8 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
         "hyper",
         "h2",
         "rustls",
+        "ring",
+        "aws-lc-sys",
         "axum",
         "prometheus",
         "protobuf",
