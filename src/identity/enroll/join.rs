@@ -486,9 +486,12 @@ async fn fetch_kek(
             response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
         }
     };
+
+    // One failure is routine: a node that is being demoted may ask its own manager as that stops.
+    // If all attempts fail, the caller reports the error.
     fetch
         .retry(RETRY)
-        .notify(|error, _| tracing::warn!(%error, "failed to fetch unlock key"))
+        .notify(|error, _| tracing::info!(%error, "retrying request for the unlock key"))
         .await
 }
 
