@@ -51,9 +51,8 @@ impl FirstElection {
         outbox: &dyn Outbox,
         now: Instant,
     ) -> bool {
-        // A resignation holds until that voter leads again. Version 0.7 sends no commit index with
-        // it, so the whole log of such a voter still counts.
-        if is_resignation(message) && message.commit > 0 && members.is_voter(message.from) {
+        // A resignation holds until that voter leads again.
+        if is_resignation(message) && members.is_voter(message.from) {
             self.resigned
                 .insert(message.from, (message.commit_term, message.commit));
             return true;
@@ -189,11 +188,6 @@ mod tests {
         };
         let messages = [resignation(TERM, 15), heartbeat];
         assert_eq!(shortest_supported_log(&messages), Some(20));
-    }
-
-    #[test]
-    fn resigned_leader_of_version_0_7_counts_with_its_whole_log() {
-        assert_eq!(shortest_supported_log(&[resignation(0, 0)]), Some(20));
     }
 
     #[test]

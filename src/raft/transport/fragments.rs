@@ -17,7 +17,10 @@ const FRAGMENT_BYTES: usize = 8 * 1024;
 /// Returns the items of a stream that carry `message`. A small message stays whole.
 pub(super) fn split(message: raftpb::Message) -> Vec<PeerMessage> {
     if message.encoded_len() <= FRAGMENT_BYTES {
-        return vec![whole(message)];
+        return vec![PeerMessage {
+            message: Some(message),
+            ..PeerMessage::default()
+        }];
     }
 
     let mut fragments = Vec::new();
@@ -31,14 +34,6 @@ pub(super) fn split(message: raftpb::Message) -> Vec<PeerMessage> {
         last.is_last_fragment = true;
     }
     fragments
-}
-
-/// Returns the one item that carries all of `message`.
-pub(super) fn whole(message: raftpb::Message) -> PeerMessage {
-    PeerMessage {
-        message: Some(message),
-        ..PeerMessage::default()
-    }
 }
 
 /// The fragments of the message that is arriving on a stream.

@@ -31,8 +31,6 @@ pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_TRIM;
 /// The feature level of version 0.7, which fills in `{{secret "db" | trim}}`.
 pub(crate) const FEATURE_LEVEL_TRIM: u32 = 6;
-/// The feature level of version 0.7, which receives a large raft message in fragments.
-pub(super) const FEATURE_LEVEL_FRAGMENTS: u32 = 6;
 /// The feature level of version 0.6, which honours `swarmmanager.pull-first`.
 pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
 /// The feature level of secrets and node labels in environment variables.

@@ -34,8 +34,8 @@ use crate::runtime::Backoff;
 /// after a link was down for 8 s, TCP would not retransmit for another 5 s, but a new connection
 /// works at once. Raft repeats what was lost.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The additional time for each unacknowledged byte, so that a fragment or a whole entry can
-/// cross a thin link instead of being sent again and again.
+/// The additional time for each unacknowledged byte, so that a fragment can cross a thin
+/// link instead of being sent again and again.
 const SEND_TIME_PER_BYTE: Duration = Duration::from_micros(16);
 /// The limit on both together, which leaves time to reconnect within the default election timeout.
 const SEND_TIMEOUT_MAX: Duration = Duration::from_secs(8);
@@ -255,9 +255,8 @@ impl PeerTask {
                 Err(Status::unavailable("address is used by another member"))
             }
             Ok(Some(capabilities)) => {
-                let feature_level = capabilities.feature_level;
                 shared.set_capabilities(raft_id, Some(capabilities));
-                let result = self.stream(connection, feature_level).await;
+                let result = self.stream(connection).await;
                 self.link.receiving.store(false, Ordering::Relaxed);
                 result
             }
@@ -287,8 +286,8 @@ impl PeerTask {
         }
     }
 
-    /// Sends messages over one stream, to a peer with the given feature level.
-    async fn stream(&mut self, connection: &Connection, feature_level: u32) -> Result<(), Status> {
+    /// Sends messages over one stream.
+    async fn stream(&mut self, connection: &Connection) -> Result<(), Status> {
         let stop = CancellationToken::new();
         // Ends the stream on return, or it would keep taking messages from the queue.
         let _stop = stop.clone().drop_guard();
@@ -297,7 +296,6 @@ impl PeerTask {
             link: self.link.clone(),
             sent: sent.clone(),
             idle: Duration::ZERO,
-            accepts_fragments: feature_level >= handshake::FEATURE_LEVEL_FRAGMENTS,
             pending: VecDeque::new(),
         };
         let messages = stream::unfold(outgoing, |mut outgoing| async {
@@ -379,7 +377,6 @@ struct Outgoing {
     sent: Arc<Mutex<Sent>>,
     /// The idle time before the next keepalive. Initially zero, to get an early acknowledgement.
     idle: Duration,
-    accepts_fragments: bool,
     /// The rest of the message that was last taken from the queue.
     pending: VecDeque<PeerMessage>,
 }
@@ -389,11 +386,7 @@ impl Outgoing {
         if self.pending.is_empty()
             && let Ok(message) = tokio::time::timeout(self.idle, self.link.queue.next()).await
         {
-            if self.accepts_fragments {
-                self.pending.extend(fragments::split(message));
-            } else {
-                self.pending.push_back(fragments::whole(message));
-            }
+            self.pending.extend(fragments::split(message));
         }
 
         // If the queue stayed empty, send an empty message as a keepalive.

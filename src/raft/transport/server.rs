@@ -437,7 +437,6 @@ impl Peer for PeerService {
         request: Request<CapabilitiesRequest>,
     ) -> Result<Response<Capabilities>, Status> {
         let mut capabilities = (self.capabilities)();
-        capabilities.padding.clone_from(&request.get_ref().padding);
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
             capabilities.last_write_unix_s = raft.directory.last_write_unix_s();

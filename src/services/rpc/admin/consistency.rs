@@ -376,9 +376,7 @@ fn member_state(result: Result<StateHashResponse, String>) -> MemberState {
     };
     match <[u8; 32]>::try_from(response.canonical_hash) {
         Ok(hash) => MemberState::Hash(StateHash(hash)),
-        Err(_) if response.error.is_empty() => {
-            MemberState::Unknown("its version computes another kind of hash".to_owned())
-        }
+        Err(_) if response.error.is_empty() => MemberState::Unknown("it sent no hash".to_owned()),
         Err(_) => MemberState::Corrupt(response.error),
     }
 }
@@ -433,33 +431,9 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_not_compared_with_those_of_version_0_7() {
-        use prost::Message as _;
-
-        #[derive(PartialEq, prost::Message)]
-        struct OldResponse {
-            #[prost(bytes = "vec", tag = "1")]
-            fingerprint: Vec<u8>,
-            #[prost(string, tag = "2")]
-            error: String,
-        }
-
-        let old = OldResponse {
-            fingerprint: vec![1; 32],
-            error: String::new(),
-        };
-        let received = StateHashResponse::decode(&*old.encode_to_vec()).unwrap();
-        assert!(matches!(
-            member_state(Ok(received)),
-            MemberState::Unknown(_)
-        ));
-
-        let new = StateHashResponse {
-            canonical_hash: vec![1; 32],
-            error: String::new(),
-        };
-        let received = OldResponse::decode(&*new.encode_to_vec()).unwrap();
-        assert_eq!(received, OldResponse::default());
+    fn response_without_a_hash_or_an_error_proves_no_corruption() {
+        let state = member_state(Ok(StateHashResponse::default()));
+        assert!(matches!(state, MemberState::Unknown(_)), "{state:?}");
     }
 
     /// One manager's state.
