@@ -52,7 +52,9 @@ fn assert_same_bytes<R: Record>(
 #[test]
 fn records_of_earlier_releases_are_encoded_as_they_were() {
     let mut covered = BTreeSet::new();
-    for version in ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"] {
+    for version in [
+        "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0",
+    ] {
         let temp = tempfile::tempdir().unwrap();
         let archive = format!("tests/data/release-{version}/manager.tar.gz");
         let mut tar = assert_cmd::Command::new("tar");

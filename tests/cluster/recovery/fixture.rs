@@ -2,7 +2,7 @@
 
 use crate::harness::members::{config_count, create_config, status};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{assert_contains, output_text, stdout};
+use crate::harness::{assert_contains, failure_stderr, output_text, stdout};
 use crate::recovery::mistakes::{FORCE, quarantined_copies, swarm_db};
 use swarm_manager::identity::Clock;
 
@@ -18,6 +18,7 @@ const RELEASE_0_5_0: Fixture = Fixture("release-0.5.0", 1_798_711_661);
 const RELEASE_0_6_0: Fixture = Fixture("release-0.6.0", 1_798_793_354);
 const RELEASE_0_7_0: Fixture = Fixture("release-0.7.0", 1_798_872_766);
 const RELEASE_0_8_0: Fixture = Fixture("release-0.8.0", 1_798_971_411);
+const RELEASE_0_9_0: Fixture = Fixture("release-0.9.0", 1_799_077_177);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -88,6 +89,7 @@ fn earlier_backups_verify_although_their_certificates_have_expired() {
         RELEASE_0_6_0,
         RELEASE_0_7_0,
         RELEASE_0_8_0,
+        RELEASE_0_9_0,
     ] {
         let node = unpack(fixture, &[]);
         node.set_clock(THIRTY_YEARS_SECS);
@@ -387,4 +389,39 @@ async fn backups_of_0_8_0_are_restored() {
 
     assert_contains(&node.ctl(&["service", "ls"]), "nginx:1.27");
     assert_contains(&node.ctl(&["secret", "ls"]), "password");
+}
+
+/// Asserts that a manager serves the objects of [`RELEASE_0_9_0`], and still expects the mount that
+/// held its backups.
+fn assert_serves_without_backup_mount(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+
+    node.flags
+        .push("--backup-dir=/srv/fixture/share/swarm".into());
+    node.start_and_wait_ready();
+
+    assert_contains(&node.ctl(&["service", "ls"]), "nginx:1.27");
+    assert_contains(&node.ctl(&["secret", "ls"]), "password");
+    let refusal = failure_stderr(&node.ctl_output(&["backup", "create"]));
+    assert_contains(&refusal, "/srv/fixture/share is not mounted");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn state_directory_of_0_9_0_starts() {
+    let mut node = unpack(RELEASE_0_9_0, &[]);
+    assert_serves_without_backup_mount(&mut node);
+    assert_contains(&node.ctl(&["config", "ls"]), "unflushed");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn backups_of_0_9_0_are_restored() {
+    let mut node = unpack(RELEASE_0_9_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+
+    assert_serves_without_backup_mount(&mut node);
 }
