@@ -274,6 +274,28 @@ pub(crate) fn has_health_check(task: &Task) -> bool {
     check.is_some_and(|check| check.test != ["NONE"])
 }
 
+/// The error of a task whose image could not be pulled, on Engines before 29.7.
+pub(crate) const MISSING_IMAGE: &str = "No such image";
+
+/// Returns whether a node's error is known to mean that the node could not pull the task's image.
+pub(crate) fn is_missing_image(error: &str) -> bool {
+    // From version 29.7 on, an Engine reports why the pull failed. Its errors have no common part.
+    const PULL_ERRORS: [&str; 7] = [
+        // The registry lacks the repository, or the tag or platform.
+        "pull access denied for ",
+        "manifest for ",
+        // It refuses the login.
+        "unauthorized: ",
+        // A request to it has failed, as for lack of a connection or a login.
+        "Get \"http",
+        "Head \"http",
+        // The same faults with containerd's image store.
+        "failed to resolve reference ",
+        "error from registry: ",
+    ];
+    error.contains(MISSING_IMAGE) || PULL_ERRORS.iter().any(|part| error.contains(part))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

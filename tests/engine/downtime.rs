@@ -152,11 +152,12 @@ fn old_container_runs_until_the_new_one_exists() {
     let before = site.containers();
     let typo = site.registry.image("typo");
     let update = format!("docker service update --no-resolve-image --image {typo} app");
-    site.manager.assert_fails(&update, "No such image");
-    assert_contains(&site.manager.sh(STATUS), "No such image");
+    let error = site.manager.unknown_tag_error();
+    site.manager.assert_fails(&update, error);
+    assert_contains(&site.manager.sh(STATUS), error);
     for command in ["docker service ps --no-trunc app", "swarmctl doctor"] {
         site.manager
-            .wait_output(&format!("{command} | grep -q 'No such image'"), "");
+            .wait_output(&format!("{command} | grep -q '{error}'"), "");
     }
     assert_eq!(site.containers(), before);
 

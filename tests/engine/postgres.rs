@@ -256,7 +256,8 @@ impl Shop {
     fn mistype_image(&self) {
         let (container, image) = (self.sh(HOME, CONTAINER), self.registry.image("typo"));
         let update = format!("docker service update --no-resolve-image --image {image} shop_db");
-        self.machines[1].assert_fails(&update, "No such image");
+        let machine = &self.machines[1];
+        machine.assert_fails(&update, machine.unknown_tag_error());
         self.verify("a mistyped image");
         assert_eq!(self.sh(HOME, CONTAINER), container);
     }

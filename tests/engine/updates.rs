@@ -151,13 +151,13 @@ fn containers_are_updated_and_rolled_back() {
     wait_two_on_original_image(&engine);
 
     // An image that cannot be pulled, since no registry listens on port 1, triggers a rollback. The
-    // error of the command says so, and names the image.
+    // error of the command says so, and names the image or its registry.
     let before = engine.running_containers();
     let missing_image = "127.0.0.1:1/missing:1";
     let flags = ["--image", missing_image, "--update-failure-action=rollback"];
     let error = failing_update(&manager, &flags);
     assert!(
-        error.contains("the update was rolled back") && error.contains("missing"),
+        error.contains("the update was rolled back") && error.contains("127.0.0.1:1/"),
         "{error}"
     );
 

@@ -167,6 +167,18 @@ impl Machine {
         assert_contains(&self.try_sh(script).expect_err(script), expected);
     }
 
+    /// Returns a part of the error of a task whose tag the registry lacks. From version 29.7 on, an
+    /// Engine passes on the registry's answer.
+    pub fn unknown_tag_error(&self) -> &'static str {
+        let version = self.sh("docker version --format '{{.Server.Version}}'");
+        let mut numbers = version.split('.').map(|part| part.parse().unwrap_or(0));
+        if (numbers.next(), numbers.next()) >= (Some(29), Some(7)) {
+            "not found"
+        } else {
+            "No such image"
+        }
+    }
+
     /// Repeats a script until it prints `expected`.
     #[track_caller]
     pub fn wait_output(&self, script: &str, expected: &str) {

@@ -216,6 +216,24 @@ fn only_the_listed_texts_of_other_stacks_are_shown() {
 }
 
 #[test]
+fn failed_pull_of_engine_29_is_shown_as_that_of_earlier_engines() {
+    for error in [
+        "pull access denied for a, repository does not exist",
+        "manifest for a:typo not found: manifest unknown",
+        "unauthorized: authentication required",
+        r#"Get "https://r.test/v2/": dial tcp 192.0.2.1:443: connect: connection refused"#,
+        r#"Head "https://r.test/v2/a/manifests/1": no basic auth credentials"#,
+        r#"failed to resolve reference "r.test/a:1": r.test/a:1: not found"#,
+        "error from registry: authentication required",
+    ] {
+        let mut task = Task::default();
+        let status = task.status.get_or_insert_default();
+        (status.state, status.err) = (TaskState::Rejected as i32, error.into());
+        assert_eq!(redacted(task).status().err, "No such image", "{error}");
+    }
+}
+
+#[test]
 fn errors_that_may_quote_a_spec_are_hidden() {
     for (state, error, shown) in [
         (TaskState::Pending, "no suitable node", "no suitable node"),

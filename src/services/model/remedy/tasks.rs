@@ -2,6 +2,7 @@
 
 use super::Quoted;
 use crate::api::admin::AwaitedVolume;
+use crate::api::task::is_missing_image;
 
 /// A change to a service or to the cluster, whose details the operator chooses.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
@@ -140,9 +141,6 @@ impl TaskRemedy {
         if error.contains("Pool overlaps") {
             return Some(TaskRemedy::RemoveLocalNetwork);
         }
-        // An Engine only logs why a pull has failed.
-        error
-            .contains("No such image")
-            .then_some(TaskRemedy::CheckImage)
+        is_missing_image(error).then_some(TaskRemedy::CheckImage)
     }
 }

@@ -22,8 +22,6 @@ const ERROR_CHARS_MAX: usize = 1_000;
 
 /// The beginning of an Engine's error for a container that has exited; `CODE)` follows.
 const EXIT_ERROR: &str = "task: non-zero exit (";
-/// The beginning of an Engine's error after a failed pull.
-const IMAGE_ERROR: &str = "No such image";
 
 /// A task that has run for this long is taken for a server, which is not meant to exit.
 const SERVER_RUN_MIN: Duration = Duration::from_secs(5 * 60);
@@ -114,7 +112,7 @@ pub fn cause(task: &Task) -> String {
 
 /// Reduces a task's error to the part that is safe to show without the task's spec, or else
 /// replaces it with `placeholder`. A node's error can quote any part of the spec, such as a command
-/// or the options of a mount, so only known beginnings are kept.
+/// or the options of a mount, so only known errors are shown.
 pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
     let is_note = TaskFacts::note(task).as_deref() == Some(&task.status().err);
     // The scheduler's note and any error before the assignment come from a manager, and are safe.
@@ -127,12 +125,12 @@ pub(crate) fn redact_error(task: &mut Task, placeholder: &str) {
     }
 }
 
-/// Returns the beginning of a node's error, if it is known to quote nothing from the task's spec.
+/// Returns a form of a node's error that quotes nothing from the task's spec, if one is known.
 pub(crate) fn public_part(error: &str) -> Option<&str> {
     if error.starts_with(EXIT_ERROR) {
         return error.find(')').map(|end| &error[..=end]);
     }
-    error.starts_with(IMAGE_ERROR).then_some(IMAGE_ERROR)
+    task::is_missing_image(error).then_some(task::MISSING_IMAGE)
 }
 
 /// Returns true if the task [`seems_finished`], and is known to be a one-off command or a job.
