@@ -279,11 +279,13 @@ pub(crate) const MISSING_IMAGE: &str = "No such image";
 
 /// Returns whether a node's error is known to mean that the node could not pull the task's image.
 pub(crate) fn is_missing_image(error: &str) -> bool {
-    // From version 29.7 on, an Engine reports why the pull failed. Its errors have no common part.
-    const PULL_ERRORS: [&str; 7] = [
+    // From version 29.7 on, an Engine reports why the pull failed. These are the beginnings of its
+    // errors. Later in an error, the same words can come from a log driver or a plugin.
+    const PULL_ERRORS: [&str; 8] = [
         // The registry lacks the repository, or the tag or platform.
         "pull access denied for ",
         "manifest for ",
+        "no matching manifest for ",
         // It refuses the login.
         "unauthorized: ",
         // A request to it has failed, as for lack of a connection or a login.
@@ -293,7 +295,7 @@ pub(crate) fn is_missing_image(error: &str) -> bool {
         "failed to resolve reference ",
         "error from registry: ",
     ];
-    error.contains(MISSING_IMAGE) || PULL_ERRORS.iter().any(|part| error.contains(part))
+    error.starts_with(MISSING_IMAGE) || PULL_ERRORS.iter().any(|start| error.starts_with(start))
 }
 
 #[cfg(test)]

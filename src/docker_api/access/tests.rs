@@ -220,6 +220,7 @@ fn failed_pull_of_engine_29_is_shown_as_that_of_earlier_engines() {
     for error in [
         "pull access denied for a, repository does not exist",
         "manifest for a:typo not found: manifest unknown",
+        "no matching manifest for linux/arm64 in the manifest list entries",
         "unauthorized: authentication required",
         r#"Get "https://r.test/v2/": dial tcp 192.0.2.1:443: connect: connection refused"#,
         r#"Head "https://r.test/v2/a/manifests/1": no basic auth credentials"#,
@@ -238,6 +239,11 @@ fn errors_that_may_quote_a_spec_are_hidden() {
     for (state, error, shown) in [
         (TaskState::Pending, "no suitable node", "no suitable node"),
         (TaskState::Rejected, "No such image: a", "No such image"),
+        (
+            TaskState::Failed,
+            r#"starting container failed: Get "https://logs.test": EOF"#,
+            "error hidden from this role",
+        ),
         (TaskState::Running, "left the data", "left the data"),
         (
             TaskState::Rejected,
