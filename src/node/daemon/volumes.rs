@@ -68,7 +68,7 @@ impl VolumeChecker {
             });
             request.set_timeout(RPC_TIMEOUT);
             let response = match client.check_volumes(request).await {
-                // The leader is an Engine, or runs an earlier version.
+                // The leader is a Docker Engine.
                 Err(status) if status.code() == Code::Unimplemented => Default::default(),
                 response => response?.into_inner(),
             };

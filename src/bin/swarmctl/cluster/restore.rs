@@ -211,7 +211,7 @@ pub async fn warn_if_paused(context: &Context) {
 }
 
 /// Fails during a restore, when the stored tasks do not show which containers run. A leader that
-/// gives no report, such as one of an earlier version, counts as running.
+/// gives no report, such as a Docker Engine, counts as running.
 pub async fn ensure_running(context: &Context) -> anyhow::Result<()> {
     ensure!(
         fetch(context).await.unwrap_or_default().phase() == RestorePhase::Running,

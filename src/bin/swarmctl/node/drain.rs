@@ -200,7 +200,7 @@ impl Drain<'_> {
     /// Drains the node as `docker node update` does, for a Docker Engine that leads during a
     /// migration.
     async fn begin_under_engine(&mut self) -> anyhow::Result<()> {
-        const LIMIT: &str = "the leader is a Docker Engine or older than 0.6, and stops all of the \
+        const LIMIT: &str = "the leader is a Docker Engine, and stops all of the \
             node's tasks at once";
         ensure!(
             !self.args.start_first || self.args.force,
