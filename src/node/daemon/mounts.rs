@@ -16,6 +16,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{GetTaskRequest, Task};
 use crate::docker_api::proxy::Upstream;
 use crate::node::control::RPC_TIMEOUT;
+use crate::storage::external::mount_table;
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 
@@ -68,7 +69,7 @@ pub(crate) async fn check(
 
         // A former socket may still be served, so connect to it through the container's root.
         let name = text(&details["Name"]).trim_start_matches('/');
-        let connected = UnixStream::connect(format!("{process}/root{target}")).await;
+        let connected = UnixStream::connect(format!("{process}/root{}", target.display())).await;
         let is_dead = connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
         let task_id = text(&container["Labels"]["com.docker.swarm.task.id"]);
         let task = get_task(manager.clone(), task_id).await;
@@ -111,12 +112,9 @@ fn is_replaced(task: Task) -> bool {
 }
 
 /// Returns the mount point of a deleted file that was named like `socket`. See proc(5).
-fn deleted_mount<'a>(mountinfo: &'a str, socket: &Path) -> Option<&'a str> {
+fn deleted_mount(mountinfo: &str, socket: &Path) -> Option<PathBuf> {
     let suffix = format!("/{}//deleted", socket.file_name()?.display());
-    mountinfo.lines().find_map(|line| {
-        let mut fields = line.split(' ').skip(3);
-        let source = fields.next()?;
-        let target = fields.next()?;
-        source.ends_with(&suffix).then_some(target)
-    })
+    let mut mounts = mount_table::parse(mountinfo).into_iter();
+    let mount = mounts.find(|mount| mount.root.to_string_lossy().ends_with(&suffix))?;
+    Some(mount.point)
 }

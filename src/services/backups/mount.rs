@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::BackupFailure;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
-use crate::storage::external::share::{self, Mount};
+use crate::storage::external::mount_table::{self, Mount};
+use crate::storage::external::share;
 
 /// The mount of a backup directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +89,7 @@ impl Record {
         // The bound directory then belongs to the disk above, so its root gains the path of that
         // mount point: `/swarm` of a disk at `/mnt/nas` turns into `/mnt/nas/swarm`.
         let old_root = self.root.strip_prefix("/").unwrap_or(&self.root);
-        !mount.is_share && mount.root != self.root && mount.root.ends_with(old_root)
+        !mount.is_share() && mount.root != self.root && mount.root.ends_with(old_root)
     }
 }
 
@@ -119,7 +120,7 @@ impl Location {
     pub(super) fn is_local(&self) -> bool {
         match self {
             Location::WithState { is_share } => !is_share,
-            Location::Mounted(mount) => !mount.is_share,
+            Location::Mounted(mount) => !mount.is_share(),
             Location::Missing(_) => false,
         }
     }
@@ -147,7 +148,7 @@ fn observe(directory: &Path) -> (PathBuf, Vec<Mount>) {
     let mut attempts = resolved.ancestors().map(fs::read_dir);
     let _handle = attempts.find(|attempt| !attempt.as_ref().is_err_and(is_absent));
 
-    let mounts = share::read_mounts();
+    let mounts = mount_table::read();
     (resolved, mounts)
 }
 
@@ -162,18 +163,14 @@ fn locate(
     record: Option<&Record>,
     state_dir: &Path,
 ) -> Location {
-    // Of several mounts at one point, the last covers the others.
-    let above = mounts
-        .iter()
-        .filter(|mount| resolved.starts_with(&mount.point));
-    let holder = above.max_by_key(|mount| mount.point.components().count());
+    let holder = mount_table::holder(mounts, resolved);
     let own = holder.filter(|mount| !state_dir.starts_with(&mount.point));
 
     // After a restore, the state directory may be below the recorded mount point.
     let record = record.filter(|record| !state_dir.starts_with(&record.mount_point));
     match (own, record) {
         (None, None) => Location::WithState {
-            is_share: holder.is_some_and(|mount| mount.is_share),
+            is_share: holder.is_some_and(Mount::is_share),
         },
         (None, Some(record)) => Location::Missing(record.mount_point.clone()),
         (Some(own), Some(record)) if record.is_missing_from(own) => {
@@ -248,7 +245,7 @@ mod tests {
     #[test]
     fn location_follows_from_the_mount_table_and_the_record() {
         for (name, lines, directory, recorded, expected) in CASES {
-            let mounts = share::parse_mounts(&format!("{ROOT}\n{}", lines.join("\n")));
+            let mounts = mount_table::parse(&format!("{ROOT}\n{}", lines.join("\n")));
             let state_dir = Path::new("/var/lib/swarmd");
             let directory = Path::new(directory);
             let record = recorded.map(|point| record_of(directory, Path::new(point)));
@@ -256,7 +253,7 @@ mod tests {
 
             let text = match location {
                 Location::WithState { .. } => "with state".to_owned(),
-                Location::Mounted(mount) if mount.is_share => {
+                Location::Mounted(mount) if mount.is_share() => {
                     format!("share {}", mount.point.display())
                 }
                 Location::Mounted(mount) => format!("disk {}", mount.point.display()),
@@ -270,7 +267,7 @@ mod tests {
     fn bind_mount_of_the_empty_mount_point_does_not_replace_the_mount() {
         let directory = Path::new("/backups");
         let mounts_with = |(kind, root): (&str, &str)| {
-            share::parse_mounts(&format!("1 1 0:0 {root} /backups rw - {kind} source rw"))
+            mount_table::parse(&format!("1 1 0:0 {root} /backups rw - {kind} source rw"))
         };
 
         // The type and the root of the recorded mount, and those of the present one.

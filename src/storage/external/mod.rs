@@ -10,5 +10,6 @@
 
 pub(crate) mod file;
 pub mod helper;
+pub(crate) mod mount_table;
 pub(crate) mod share;
 pub mod workers;

@@ -1,78 +1,23 @@
-//! The mount table, and recognition of *shares*: file systems that depend on a server or a FUSE
-//! process.
+//! Recognition of paths on *shares*: file systems that depend on a server or a FUSE process.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-/// The types of shares in the mount table. That of FUSE may have a suffix, as in `fuse.sshfs`.
-const SHARE_TYPES: [&str; 9] = [
-    "9p", "ceph", "cifs", "fuse", "fuseblk", "nfs", "nfs4", "smb3", "virtiofs",
-];
+use super::mount_table::{self, Mount};
+
 /// The most symbolic links that are followed for one path, as in the kernel.
 const LINKS_MAX: usize = 40;
-
-/// A mounted file system.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mount {
-    pub point: PathBuf,
-    /// The directory of the file system that appears at `point`. It is `/`, unless the mount shows
-    /// only a part, as a bind mount may.
-    pub root: PathBuf,
-    pub is_share: bool,
-}
 
 /// Returns whether `path` is, or would be created, below the mount point of a share. Makes no call
 /// to that share. Blocks.
 pub(crate) fn is_on_share(path: &Path) -> bool {
-    let shares = find_shares(read_mounts());
+    let shares = find_shares(mount_table::read());
     !shares.is_empty() && leads_to_any(path, &shares)
-}
-
-/// Returns the mounts of this process, or none if the table is unreadable. Blocks.
-pub(crate) fn read_mounts() -> Vec<Mount> {
-    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    parse_mounts(&String::from_utf8_lossy(&table))
-}
-
-/// Parses a table in the format of proc_pid_mountinfo(5). An `autofs` entry is left out: it only
-/// marks the place at which an automounter will mount something, and stays if that fails.
-pub(crate) fn parse_mounts(table: &str) -> Vec<Mount> {
-    let mut mounts = Vec::new();
-    for line in table.lines() {
-        let mut fields = line.split(' ').skip(3);
-        let (Some(root), Some(point)) = (fields.next(), fields.next()) else {
-            continue;
-        };
-        // A dash ends the optional fields, and the type follows.
-        let Some(kind) = fields.skip_while(|field| *field != "-").nth(1) else {
-            continue;
-        };
-        if kind == "autofs" {
-            continue;
-        }
-
-        mounts.push(Mount {
-            point: unescape(point),
-            root: unescape(root),
-            is_share: SHARE_TYPES.contains(&kind) || kind.starts_with("fuse."),
-        });
-    }
-    mounts
-}
-
-/// Decodes a path in the mount table.
-fn unescape(field: &str) -> PathBuf {
-    let path = field
-        .replace(r"\040", " ")
-        .replace(r"\011", "\t")
-        .replace(r"\012", "\n")
-        .replace(r"\134", "\\");
-    PathBuf::from(path)
 }
 
 /// Returns the mount points of the shares among `mounts`.
 fn find_shares(mounts: Vec<Mount>) -> Vec<PathBuf> {
-    let shares = mounts.into_iter().filter(|mount| mount.is_share);
+    let shares = mounts.into_iter().filter(Mount::is_share);
     shares.map(|mount| mount.point).collect()
 }
 
@@ -129,7 +74,7 @@ mod tests {
                       3 1 0:3 / /mnt/nas rw shared:3 master:2 - nfs4 nas:/export rw,hard\n\
                       4 1 0:4 / /mnt/my\\040box rw - fuse.sshfs user@host: rw\n";
         let expected = ["/mnt/nas", "/mnt/my box"].map(PathBuf::from);
-        assert_eq!(find_shares(parse_mounts(mounts)), expected);
+        assert_eq!(find_shares(mount_table::parse(mounts)), expected);
     }
 
     #[test]

@@ -1,0 +1,71 @@
+//! The mount table of a process. Reading it makes no call to any of its file systems.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The types of shares. That of FUSE may have a suffix, as in `fuse.sshfs`.
+const SHARE_TYPES: [&str; 9] = [
+    "9p", "ceph", "cifs", "fuse", "fuseblk", "nfs", "nfs4", "smb3", "virtiofs",
+];
+
+/// A mounted file system.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mount {
+    pub point: PathBuf,
+    /// The directory of the file system that appears at `point`. It is `/`, unless the mount shows
+    /// only a part, as a bind mount may.
+    pub root: PathBuf,
+    /// The type of the file system, such as `ext4` or `fuse.sshfs`.
+    pub fs_type: String,
+}
+
+impl Mount {
+    /// Returns whether the file system depends on a server or a FUSE process.
+    pub(crate) fn is_share(&self) -> bool {
+        SHARE_TYPES.contains(&self.fs_type.as_str()) || self.fs_type.starts_with("fuse.")
+    }
+}
+
+/// Returns the mounts of this process, or none if the table is unreadable. Blocks.
+pub(crate) fn read() -> Vec<Mount> {
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    parse(&String::from_utf8_lossy(&table))
+}
+
+/// Parses a table in the format of proc_pid_mountinfo(5). An `autofs` entry is left out: it only
+/// marks the place at which an automounter will mount something, and stays if that fails.
+pub(crate) fn parse(table: &str) -> Vec<Mount> {
+    let mounts = table.lines().filter_map(parse_line);
+    mounts.filter(|mount| mount.fs_type != "autofs").collect()
+}
+
+fn parse_line(line: &str) -> Option<Mount> {
+    let mut fields = line.split(' ').skip(3);
+    let root = unescape(fields.next()?);
+    let point = unescape(fields.next()?);
+    // A dash ends the optional fields, and the type follows.
+    let fs_type = fields.skip_while(|field| *field != "-").nth(1)?.to_owned();
+    Some(Mount {
+        point,
+        root,
+        fs_type,
+    })
+}
+
+/// Decodes a path in the mount table.
+fn unescape(field: &str) -> PathBuf {
+    let path = field
+        .replace(r"\040", " ")
+        .replace(r"\011", "\t")
+        .replace(r"\012", "\n")
+        .replace(r"\134", "\\");
+    PathBuf::from(path)
+}
+
+/// Returns the mount whose point is the nearest at or above the absolute `path`. Links in `path`
+/// are not followed.
+pub(crate) fn holder<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    // Of several mounts at one point, the last covers the others.
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.components().count())
+}
