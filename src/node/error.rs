@@ -1,9 +1,9 @@
 //! Node errors.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::addresses::AddressError;
-use super::preflight::PreflightError;
 use crate::agent::AgentError;
 use crate::identity::enroll::start::StartError;
 use crate::identity::keys::key_file::KeyFileError;
@@ -49,6 +49,39 @@ pub enum NodeError {
     /// The error that ended the tokio task that supervises the manager.
     #[error("{0}")]
     Supervisor(Arc<NodeError>),
+}
+
+/// A flag that contradicts the node's identity.
+#[derive(Debug, thiserror::Error)]
+pub enum PreflightError {
+    #[error(transparent)]
+    StateDir(#[from] StateDirError),
+    #[error(
+        "cannot force a new cluster: nothing to recover in {}; check --state-dir and its mount",
+        .0.display()
+    )]
+    NoIdentity(PathBuf),
+    #[error(
+        "cannot start in {}: it is a quarantined copy, which its node may erase; run `swarm-db \
+         salvage` on that node's state directory",
+        .0.display()
+    )]
+    QuarantinedCopy(PathBuf),
+    /// Holds the remedy.
+    #[error("cannot force a new cluster: this node is a worker; {0}")]
+    Worker(String),
+    #[error(
+        "cannot join the cluster at {addr}: this node belongs to another cluster, {cluster_id}; \
+         run `swarmd leave` first, or start without --join-addr and --join-token"
+    )]
+    OtherCluster { addr: String, cluster_id: String },
+    #[error(
+        "cannot create a cluster: this node was removed from its cluster and has not joined again; \
+         give --join-addr and a current --join-token, or run `swarmd leave --force` first"
+    )]
+    JoinPending,
+    #[error("cannot check this node's removal against its raft data: {0}")]
+    UnreadableLog(Box<ManagerError>),
 }
 
 /// An error that prevents a node from leaving.

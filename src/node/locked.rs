@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::config::NodeConfig;
-use super::error::{LeaveError, NodeError, WrongKey};
+use super::error::{NodeError, WrongKey};
 use super::interim::{refuse_calls, refuse_peers, serve_control_socket};
 use crate::agent::remotes;
 use crate::api::admin::admin_server::{Admin, AdminServer};
@@ -33,9 +33,7 @@ use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::InterimServer;
 use crate::services::server::health::{self, HealthService};
-use crate::storage::backup::mirror;
 use crate::storage::dir::files::disk_usage;
-use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::state_dir::StateDir;
 
 const LOCKED_MESSAGE: &str =
@@ -92,19 +90,6 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
             written_at: written_at.unwrap_or_else(|_| "an unknown time".to_owned()),
         }
     })
-}
-
-/// Erases a stopped node after a forced leave. If the node has raft data or is locked, quarantines
-/// its state instead and returns the new path: the data may be the cluster's last copy, and a lost
-/// unlock key may be found later. Does blocking I/O.
-pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
-    let mut path = None;
-    if dir.has_raft_data() || is_locked(dir) {
-        path = Some(quarantine::create(dir, Scope::Node)?);
-    }
-    mirror::remove(dir);
-    quarantine::erase_node(dir)?;
-    Ok(path)
 }
 
 fn key_path(dir: &Path) -> PathBuf {

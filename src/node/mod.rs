@@ -7,13 +7,14 @@
 //!
 //! The [`daemon`] owns the node. It serves the Docker API, handles the phases in which no node runs
 //! (before `init`, while [`locked`], after [`leave`]) and pairs with the host's Docker Engine, so
-//! that clients see the two as one node.
+//! that clients see the two as one node. Only [`disposal`] erases or quarantines a node's state.
 
 pub mod addresses;
 mod changes;
 mod config;
 mod control;
 pub mod daemon;
+pub mod disposal;
 mod error;
 mod interim;
 pub mod leave;

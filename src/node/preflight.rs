@@ -6,6 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::disposal::{self, Cause};
+use super::error::PreflightError;
 use crate::api::roles::Role;
 use crate::api::types::HeartbeatRequest;
 use crate::api::types::dispatcher_client::DispatcherClient;
@@ -16,47 +18,14 @@ use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
 use crate::storage::RaftStoreOptions;
-use crate::storage::dir::quarantine::{self, Scope};
+use crate::storage::dir::quarantine;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::safety::PendingJoin;
-use crate::storage::dir::state_dir::{StateDir, StateDirError};
+use crate::storage::dir::state_dir::StateDir;
 use crate::storage::open::ReadOnlyStores;
 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A flag that contradicts the node's identity.
-#[derive(Debug, thiserror::Error)]
-pub enum PreflightError {
-    #[error(transparent)]
-    StateDir(#[from] StateDirError),
-    #[error(
-        "cannot force a new cluster: nothing to recover in {}; check --state-dir and its mount",
-        .0.display()
-    )]
-    NoIdentity(PathBuf),
-    #[error(
-        "cannot start in {}: it is a quarantined copy, which its node may erase; run `swarm-db \
-         salvage` on that node's state directory",
-        .0.display()
-    )]
-    QuarantinedCopy(PathBuf),
-    /// Holds the remedy.
-    #[error("cannot force a new cluster: this node is a worker; {0}")]
-    Worker(String),
-    #[error(
-        "cannot join the cluster at {addr}: this node belongs to another cluster, {cluster_id}; \
-         run `swarmd leave` first, or start without --join-addr and --join-token"
-    )]
-    OtherCluster { addr: String, cluster_id: String },
-    #[error(
-        "cannot create a cluster: this node was removed from its cluster and has not joined again; \
-         give --join-addr and a current --join-token, or run `swarmd leave --force` first"
-    )]
-    JoinPending,
-    #[error("cannot check this node's removal against its raft data: {0}")]
-    UnreadableLog(Box<ManagerError>),
-}
 
 /// The state of a node's identity after [`check_join_flags`].
 #[derive(Debug, PartialEq, Eq)]
@@ -120,7 +89,7 @@ pub(crate) async fn check_join_flags(
                 "node was removed from the cluster; joining as a new node"
             );
             PendingJoin::default().write(dir)?;
-            quarantine::create(dir, Scope::Node)?;
+            disposal::give_up(dir, Cause::NodeRemoved)?;
             Ok(IdentityState::Quarantined)
         }
         _ => {

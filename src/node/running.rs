@@ -8,8 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::changes::ChangeHandler;
 use super::config::NodeConfig;
-use super::error::{LeaveError, NodeError};
-use super::preflight::{IdentityState, PreflightError};
+use super::disposal::{self, Cause};
+use super::error::{LeaveError, NodeError, PreflightError};
+use super::preflight::IdentityState;
 use super::remotes::{NodeDialer, NodeManagers};
 use super::supervisor::{RunningManager, Supervisor};
 use super::{addresses, leave, preflight};
@@ -204,11 +205,8 @@ impl Node {
             tracing::warn!(%error, "node did not stop cleanly");
         }
 
-        if force {
-            blocking(move || super::locked::erase_or_quarantine(&state_dir)).await?;
-        } else {
-            blocking(move || quarantine::erase_node(&state_dir)).await?;
-        }
+        let cause = Cause::Left { is_forced: force };
+        blocking(move || disposal::give_up(&state_dir, cause)).await?;
         Ok(())
     }
 

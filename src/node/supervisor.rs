@@ -1,8 +1,7 @@
 //! The supervisor, which runs a manager while the node's certificate has the manager role.
 //!
 //! A promoted worker joins the raft group through a known manager. A manager that is demoted or
-//! removed from the group stops and gives up its raft data. That data is erased only if a quorum is
-//! known to hold it, and otherwise quarantined (moved aside). The agent
+//! removed from the group stops and gives up its raft data, by the rules of [`disposal`]. The agent
 //! and its tasks keep running throughout.
 //!
 //! At most one manager runs at a time, raft data is moved only after it has stopped, and a node
@@ -18,6 +17,7 @@ use tonic::transport::Channel;
 
 use super::addresses;
 use super::config::NodeConfig;
+use super::disposal::{self, Cause};
 use super::error::NodeError;
 use super::interim::StartFailure;
 use crate::agent::remotes::SharedRemotes;
@@ -34,7 +34,6 @@ use crate::services::rpc::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::Store;
 use crate::storage::backup::mirror;
-use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 
@@ -95,12 +94,6 @@ enum StartReason {
     Later,
 }
 
-/// The fate of raft data that a node gives up.
-enum Disposal {
-    Erase,
-    Quarantine,
-}
-
 enum StopReason {
     Shutdown,
     /// The node has a worker certificate.
@@ -126,9 +119,12 @@ impl Supervisor {
         let state_dir = self.state_dir.clone();
         let key_file = self.security.key_file().clone();
         blocking(move || {
-            if state_dir.has_raft_data() {
-                quarantine::create(&state_dir, Scope::RaftData)?;
-            }
+            disposal::give_up(
+                &state_dir,
+                Cause::Demoted {
+                    is_confirmed: false,
+                },
+            )?;
             mirror::remove(&state_dir);
             if key_file.dek().is_some() {
                 key_file.clear_manager_keys().map_err(NodeError::DataKey)?;
@@ -155,13 +151,13 @@ impl Supervisor {
         let mut result = self.start(reason).await;
         if let Err(NodeError::Manager(ManagerError::Removed)) = result {
             tracing::info!("removed from the raft group; joining again");
-            self.give_up_raft_data(Disposal::Erase).await?;
+            self.give_up_raft_data(Cause::JoinAbandoned).await?;
             result = self.start(StartReason::Later).await;
         }
 
         match result {
             Err(NodeError::Manager(ManagerError::Join(JoinGroupError::Demoted))) => {
-                self.give_up_raft_data(Disposal::Erase).await?;
+                self.give_up_raft_data(Cause::JoinAbandoned).await?;
                 Err(NodeError::Demoted)
             }
             result => result,
@@ -380,41 +376,33 @@ impl Supervisor {
         tracing::warn!("still a manager after removal; joining the raft group again");
     }
 
-    /// Gives up the raft data of a member that its group has removed.
-    ///
-    /// The data is erased only if it cannot be the last copy of a write, and quarantined otherwise.
-    /// The role changes in a later log entry than the removal. A worker certificate thus proves
-    /// that a quorum of the remaining managers holds this member's whole log, unless a disk was
-    /// rolled back. A member that never caught up was part of no quorum, so its data can go too.
+    /// Gives up the raft data of a member that its group has removed. Data that may be the last copy
+    /// of a write stays in place until the node knows whether it was demoted.
     async fn after_removal(&self, is_rolled_back: bool) -> Result<(), NodeError> {
-        if is_rolled_back {
-            self.give_up_raft_data(Disposal::Quarantine).await?;
-        } else if Marker::JoinPending.is_set(&self.state_dir)? {
-            self.give_up_raft_data(Disposal::Erase).await?;
-        }
+        self.give_up_raft_data(Cause::MemberRemoved { is_rolled_back })
+            .await?;
 
         self.await_demotion().await;
         if self.state_dir.has_raft_data() {
             if self.security.current().role() == Role::Worker {
                 tracing::info!("demoted to worker");
                 fail::fail_point!("supervisor::demoted");
-                self.give_up_raft_data(Disposal::Erase).await?;
+                self.give_up_raft_data(Cause::Demoted { is_confirmed: true })
+                    .await?;
             } else if !self.cancel.is_cancelled() {
-                self.give_up_raft_data(Disposal::Quarantine).await?;
+                self.give_up_raft_data(Cause::StillManager).await?;
             }
         }
 
         self.quarantine_raft_data_if_worker().await
     }
 
-    async fn give_up_raft_data(&self, disposal: Disposal) -> Result<(), NodeError> {
+    async fn give_up_raft_data(&self, cause: Cause) -> Result<(), NodeError> {
         let dir = self.state_dir.clone();
-        blocking(move || match disposal {
-            Disposal::Erase => quarantine::erase_raft_data(&dir),
-            Disposal::Quarantine => quarantine::create(&dir, Scope::RaftData).map(drop),
-        })
-        .await?;
-        self.security.set_epoch(None);
+        blocking(move || disposal::give_up(&dir, cause)).await?;
+        if !self.state_dir.has_raft_data() {
+            self.security.set_epoch(None);
+        }
         Ok(())
     }
 }

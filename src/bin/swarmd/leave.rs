@@ -9,8 +9,8 @@ use anyhow::{Context as _, bail};
 use swarm_manager::api::admin::LeaveNodeRequest;
 use swarm_manager::api::admin::node_client::NodeClient;
 use swarm_manager::cli::connect;
+use swarm_manager::node::disposal::{self, Cause};
 use swarm_manager::node::leave::socket_path;
-use swarm_manager::node::locked;
 use swarm_manager::storage::dir::state_dir::StateDir;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -69,7 +69,7 @@ fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
     }
 
     let state_dir = StateDir::open(state_dir).context("cannot erase the node")?;
-    let outcome = match locked::erase_or_quarantine(&state_dir)? {
+    let outcome = match disposal::give_up(&state_dir, Cause::Left { is_forced: true })? {
         Some(path) => format!("The node's state was moved to {}", path.display()),
         None => "Erased the node's state".to_owned(),
     };

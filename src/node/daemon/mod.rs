@@ -36,6 +36,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::disposal::{self, Cause};
 use super::error::{LeaveError, NodeError};
 use super::interim::{StartFailure, ephemeral_credentials};
 use super::leave;
@@ -659,7 +660,7 @@ impl Daemon {
             && !self.shutdown.is_cancelled()
             && launch.withdraw(&security).await
         {
-            quarantine::erase_node(&self.state_dir)?;
+            disposal::give_up(&self.state_dir, Cause::FailedJoin)?;
         }
         Ok(started?)
     }
@@ -702,7 +703,11 @@ impl Daemon {
                 Phase::Failed(launch.into(), failure)
             }
             OnFailure::Erase => {
-                quarantine::erase_node(&self.state_dir)?;
+                let cause = match launch.config.join_token {
+                    Some(_) => Cause::FailedJoin,
+                    None => Cause::FailedInit,
+                };
+                disposal::give_up(&self.state_dir, cause)?;
                 self.status.send_replace(LocalNode::default());
                 Phase::Inactive
             }
@@ -940,7 +945,8 @@ impl Daemon {
 
         self.make_engine_leave().await;
         let dir = self.state_dir.clone();
-        let erased = blocking(move || locked::erase_or_quarantine(&dir)).await;
+        let erased =
+            blocking(move || disposal::give_up(&dir, Cause::Left { is_forced: true })).await;
         self.finish_leave(reply, erased.map(drop).map_err(Into::into))
     }
 

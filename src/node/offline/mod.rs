@@ -14,6 +14,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 
+use super::disposal::{self, Cause};
 use super::{addresses, preflight};
 use crate::agent::remotes;
 use crate::api::roles::Role;
@@ -26,13 +27,13 @@ use crate::raft::membership::epoch::{Epoch, new_epoch_id};
 use crate::raft::replay_until;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::{children, remove_directory};
-use crate::storage::dir::quarantine::{self, Scope};
+use crate::storage::dir::quarantine;
 use crate::storage::dir::remedy::{PACKAGED_DIR, Remedy};
 use crate::storage::dir::safety::{Marker, PendingJoin};
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
-use crate::storage::log::{Identity, WatermarkFile};
-use crate::storage::open::{RaftStoreOptions, holds_no_entry};
+use crate::storage::log::Identity;
+use crate::storage::open::RaftStoreOptions;
 use crate::storage::salvage::{self, Report, SalvageError};
 use source::Source;
 
@@ -95,32 +96,10 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
         Remedy::Salvage.advice(dir.path())
     );
 
-    // Stores that never received an entry are not worth a copy. Those of a refused start have no
-    // watermark, so they can be told from damaged ones only if the node is not locked.
-    let was_joining = Marker::JoinPending.is_set(&dir)?;
-    let is_empty = match WatermarkFile::read(&dir.raft_watermark()) {
-        Ok(watermark) => watermark.last.index == 0,
-        Err(_) => {
-            dir.has_raft_data()
-                && data_keys(&dir, &[]).is_ok_and(|ring| holds_no_entry(&dir, &ring))
-        }
-    };
-    if was_joining && is_empty {
-        quarantine::erase_raft_data(&dir)?;
-    }
-
     // Set the marker first, so that a crash never leaves the node with neither data nor marker.
+    let was_joining = Marker::JoinPending.is_set(&dir)?;
     PendingJoin { addr: join_addr }.write(&dir)?;
-
-    // The data of an unfinished join must not displace an older copy, which may be the only one
-    // that is complete.
-    let copy = if !dir.has_raft_data() {
-        None
-    } else if was_joining {
-        Some(quarantine::move_aside(&dir, Scope::RaftData)?)
-    } else {
-        Some(quarantine::create(&dir, Scope::RaftData)?)
-    };
+    let copy = disposal::give_up(&dir, Cause::Rejoin { was_joining })?;
     Ok(Rejoin { copy, managers })
 }
 

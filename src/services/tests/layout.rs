@@ -294,6 +294,12 @@ fn only_the_schema_and_client_code_name_the_statuses_of_a_service() {
 }
 
 #[test]
+fn only_disposal_gives_up_the_state_of_a_node() {
+    let pattern = r"(?-u)\b(erase_raft_data|erase_node|move_aside|quarantine::create)\b";
+    assert_confined(pattern, &["storage::dir::quarantine", "node::disposal"]);
+}
+
+#[test]
 fn raft_never_reads_the_time_of_day() {
     for (module, code) in sources() {
         if is_within(&module, "crate::raft") {
