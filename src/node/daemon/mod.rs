@@ -15,6 +15,7 @@ mod archive;
 mod launch;
 mod left_backups;
 mod mounts;
+mod pair_record;
 mod pairing;
 mod restored_address;
 pub(super) mod settings;

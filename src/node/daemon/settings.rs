@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use super::pairing::PairRecord;
+use super::pair_record::PairRecord;
 use crate::node::NodeConfig;
 use crate::node::addresses::{self, DEFAULT_REMOTE_PORT};
 use crate::storage::dir::remedy::Remedy;

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::pairing::{PairError, Pairing};
+use super::pairing::Pairing;
+use super::pairing::error::PairError;
 use crate::api::admin::HostFacts;
 use crate::api::roles::Role;
 use crate::api::types::Peer;

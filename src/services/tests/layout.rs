@@ -75,7 +75,8 @@ fn absolute(sources: &Sources, module: &str, path: &str) -> Option<String> {
     }
 }
 
-/// Finds the imports of the library's files. A re-exported item counts for the file that defines it.
+/// Finds the imports of the library's files. A re-exported item counts for the file that defines it,
+/// and for each file that passes it on.
 fn imports(sources: &Sources) -> Imports<'_> {
     let pattern = r"(?-u)(pub(?:\([a-z]+\))? )?\buse (\w+::[\w\s:{},*]+);|\b[a-z_]+(?:::\w+)+";
     let pattern = Regex::new(pattern).unwrap();
@@ -100,24 +101,28 @@ fn imports(sources: &Sources) -> Imports<'_> {
     }
     let mut imports = Imports::new();
     for (module, path) in uses {
-        let file = defining_file(sources, &aliases, &path);
-        imports.entry(module).or_default().insert(file);
+        let files = providing_files(sources, &aliases, &path);
+        imports.entry(module).or_default().extend(files);
     }
     imports
 }
 
-fn defining_file<'a>(
+/// Returns the file that defines the item at `path`, followed by those that re-export it.
+fn providing_files<'a>(
     sources: &'a Sources,
     aliases: &BTreeMap<String, String>,
     path: &str,
-) -> &'a str {
+) -> Vec<&'a str> {
     let mut prefix = path;
     loop {
         if let Some((module, _)) = sources.get_key_value(prefix) {
-            return module;
+            return vec![module];
         }
         if let Some(target) = aliases.get(prefix).filter(|it| !is_within(it, prefix)) {
-            return defining_file(sources, aliases, &path.replacen(prefix, target, 1));
+            let mut files = providing_files(sources, aliases, &path.replacen(prefix, target, 1));
+            let (exporter, _) = prefix.rsplit_once("::").unwrap();
+            files.extend(sources.get_key_value(exporter).map(|it| it.0.as_str()));
+            return files;
         }
         prefix = prefix.rsplit_once("::").unwrap().0;
     }
@@ -247,6 +252,18 @@ fn cycle_through_a_reexport_is_found() {
         ("crate", "pub use b::Item;"),
         ("crate::a", "use crate::{Item as Other, Shared};"),
         ("crate::b", "use super::a::{self}; fn f() { a::g() }"),
+    ];
+    let sources = Sources::from(files.map(|(path, code)| (path.to_owned(), code.to_owned())));
+    assert_eq!(cycles(&imports(&sources)), ["crate::a -> crate::b"]);
+}
+
+#[test]
+fn cycle_with_the_reexporting_file_is_found() {
+    let files = [
+        ("crate", ""),
+        ("crate::a", "use crate::b::Item;"),
+        ("crate::b", "pub use c::Item; use crate::a::Other;"),
+        ("crate::b::c", ""),
     ];
     let sources = Sources::from(files.map(|(path, code)| (path.to_owned(), code.to_owned())));
     assert_eq!(cycles(&imports(&sources)), ["crate::a -> crate::b"]);

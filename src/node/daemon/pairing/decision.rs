@@ -49,7 +49,7 @@
 //! | Inactive | The leader has issued a token | Join as the restored node |
 //! | Inactive | | Join as a new node |
 
-use super::record::{PairRecord, Paired};
+use crate::node::daemon::pair_record::{PairRecord, Paired};
 
 /// The result of a request or of a read from the disk, with the error as text.
 pub(super) type Answer<T> = Result<T, String>;

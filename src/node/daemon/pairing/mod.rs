@@ -11,7 +11,10 @@
 //! the facts for that, acts on the result, and saves it in a [`PairRecord`].
 
 mod decision;
-mod record;
+pub(super) mod error;
+mod requests;
+mod swarm_info;
+mod volume_watch;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -19,41 +22,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use futures::StreamExt as _;
+use anyhow::{Context as _, bail, ensure};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tonic::Code;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
+use super::pair_record::{PairRecord, Paired};
 use super::settings::Settings;
-use super::volumes::{VolumeChecker, is_anonymous};
-use crate::api::admin::admin_client::AdminClient;
+use super::volumes::VolumeChecker;
 use crate::api::admin::nodes_client::NodesClient;
-use crate::api::admin::{
-    ForgetVolumeRequest, MissingDataRoot, PairEngineRequest, ReplaceEngineRequest, StaleAddress,
-    StatusRequest,
-};
-use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
-use crate::api::types::control_client::ControlClient;
-use crate::api::types::node_ca_client::NodeCaClient;
-use crate::api::types::node_spec::Availability;
-use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
+use crate::api::admin::{PairEngineRequest, StaleAddress};
+use crate::api::pair::{self, JOIN_ADDR_UNKNOWN};
 use crate::docker_api::engine_config::EngineConfig;
+use crate::docker_api::proxy::Upstream;
 use crate::docker_api::proxy::data_root::{DataRoot, SWARM_STATE_FILE};
-use crate::docker_api::proxy::{Upstream, event_lines};
 use crate::identity::enroll::join::request_kek;
-use crate::identity::keys::ca_key::Protection;
-use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Clock, SecurityConfig, UnlockKey};
 use crate::manager::offline_renewal::InvalidEngineCertificate;
-use crate::node::control::{RPC_TIMEOUT, get_node, update_node};
+use crate::node::control::{RPC_TIMEOUT, get_node};
 use crate::node::{NodeConfig, addresses};
-use crate::services::model::remedy::ManagerRemedy;
 use crate::services::plugins;
 use crate::services::server::bind_remote;
 use crate::storage::backup::mirror;
@@ -61,253 +53,16 @@ use crate::storage::dir::files;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::external;
-use decision::{
-    DataRootFacts, Decision, EngineFacts, EngineState, Fact, LeaderFacts, ManagerStatus, Question,
-    Refusal,
+use decision::{Decision, Fact, LeaderFacts, Question};
+use error::{PairError, RESTART_ENGINE};
+use requests::{
+    engine_token, lacks_leader, manager_status, redirect_tasks, replacement_token, worker_token,
 };
-pub(crate) use record::PairRecord;
-use record::Paired;
-
-/// The stream of the Engine's events with the type `volume` and the action `destroy`.
-const VOLUME_REMOVALS_URI: &str =
-    "/events?filters=%7B%22type%22:%5B%22volume%22%5D,%22event%22:%5B%22destroy%22%5D%7D";
+use swarm_info::SwarmInfo;
 
 /// The list of the Engine's containers that belong to tasks, including stopped ones.
 const TASK_CONTAINERS_URI: &str =
     "/containers/json?all=1&filters=%7B%22label%22:%5B%22com.docker.swarm.task.id%22%5D%7D";
-
-const RESTART_ENGINE: &str = "systemctl restart docker";
-
-/// A pairing failure that needs special handling in `docker info` and `swarmctl doctor`.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum PairError {
-    /// The leader did not confirm a pair that exists. The Engine is not at fault, and keeps working.
-    #[error("{0}")]
-    Unconfirmed(String),
-    /// The Engine could not start its swarm node, and does not try again until `command` is run.
-    #[error("the Engine reports: {error}")]
-    EngineFailed { error: String, command: String },
-    /// The Engine has to join, but this manager leads and cannot sign its certificate.
-    #[error(
-        "the Engine needs a certificate, but this manager lacks the passphrase (KEK) of the root CA \
-         key; in /etc/default/swarmd, set SWARM_ROOT_CA_PASSPHRASE_FILE to a file with that \
-         passphrase, and run `systemctl reload swarmd`. After a restore, use the passphrase of the \
-         backup's time, and then run `swarmctl cluster resume`"
-    )]
-    CaKeyLocked,
-    /// The Engine has started without the data root that it was paired with.
-    #[error(
-        "the Engine has started without its data in {}, whose disk may not be mounted; this node \
-         runs no tasks meanwhile",
-        .0.path
-    )]
-    DataRootMissing(MissingDataRoot),
-    /// The data root was mounted after the Engine had started on the empty mount point.
-    #[error("the Engine was started before its data in {} was there", .0.display())]
-    DataRootLate(PathBuf),
-    /// The Engine has its data root, but neither its swarm state nor its daemon ID. `command` makes
-    /// it a new node.
-    #[error(
-        "the Engine is in no swarm and has a new daemon ID, as on a cloned host, so this node runs \
-         no tasks; no disk is missing, and unless the original host is still in use, the Engine can \
-         join again with the volumes in {}",
-        .data_root.display()
-    )]
-    DaemonChanged { data_root: PathBuf, command: String },
-}
-
-impl PairError {
-    /// Returns the shell command that ends this error, if there is just one.
-    pub(super) fn command(&self) -> Option<String> {
-        match self {
-            PairError::EngineFailed { command, .. } | PairError::DaemonChanged { command, .. } => {
-                Some(command.clone())
-            }
-            PairError::DataRootLate(_) => Some(RESTART_ENGINE.to_owned()),
-            _ => None,
-        }
-    }
-
-    /// Returns the remedies that `docker info` appends to this error.
-    pub(super) fn advice(&self) -> Option<String> {
-        if let PairError::DataRootMissing(missing) = self {
-            let [mount, give_up] = ManagerRemedy::for_data_root(missing);
-            return Some(format!("{mount}; {give_up}"));
-        }
-        self.command().map(|command| format!("run `{command}`"))
-    }
-}
-
-/// The `Swarm` object of the Engine's `/info`.
-#[derive(Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct SwarmInfo {
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    /// The IP address that the Engine advertises, which is fixed when it joins.
-    #[serde(default)]
-    node_addr: String,
-    local_node_state: String,
-    #[serde(default)]
-    error: String,
-    /// From the enclosing object.
-    #[serde(skip)]
-    data_root: DataRoot,
-    /// From the enclosing object.
-    #[serde(skip)]
-    daemon_id: String,
-    control_available: bool,
-    remote_managers: Option<Vec<Value>>,
-}
-
-impl SwarmInfo {
-    fn is_inactive(&self) -> bool {
-        self.local_node_state == "inactive"
-    }
-
-    /// Returns the address that the Engine advertises, if it is not the manager's.
-    fn other_address(&self, manager_ip: IpAddr) -> Option<IpAddr> {
-        self.node_addr.parse().ok().filter(|ip| *ip != manager_ip)
-    }
-
-    /// Returns the address that the manager or else the Engine advertises, if other nodes cannot
-    /// reach this host there.
-    fn stale_address(&self, settings: &Settings, manager_ip: IpAddr) -> Option<StaleAddress> {
-        if settings.own_addrs.contains(&manager_ip) && !addresses::is_local(manager_ip) {
-            return Some(StaleAddress {
-                ip: manager_ip.to_string(),
-                engine_command: None,
-            });
-        }
-
-        // A single server is often created with 127.0.0.1, and gets a real address before it grows.
-        let ip = self.other_address(manager_ip)?;
-        let is_left_on_loopback = ip.is_loopback() && !manager_ip.is_loopback();
-        if addresses::is_local(ip) && !is_left_on_loopback {
-            return None;
-        }
-
-        // No request changes the address of an Engine that has joined.
-        let file = self.data_root.path().join(SWARM_STATE_FILE);
-        let file = shell_word(&file.to_string_lossy());
-        let script = replace_address_script(ip, manager_ip);
-        Some(StaleAddress {
-            ip: ip.to_string(),
-            engine_command: Some(format!("sed -i '{script}' {file} && {RESTART_ENGINE}")),
-        })
-    }
-
-    fn swarm_dir(&self) -> PathBuf {
-        self.data_root.path().join("swarm")
-    }
-
-    /// Returns the facts that `/info` gives. `manager_ip` is the address that `swarmd` advertises.
-    fn facts(&self, config: &NodeConfig, manager_ip: IpAddr) -> EngineFacts {
-        let state = match self.local_node_state.as_str() {
-            "inactive" => EngineState::Inactive,
-            "locked" => EngineState::Locked,
-            _ if self.control_available => EngineState::Manager,
-            _ => EngineState::Worker {
-                node_id: self.node_id.clone(),
-            },
-        };
-
-        // A migrated Engine may rightly use another interface than its manager.
-        let has_foreign_address = self
-            .other_address(manager_ip)
-            .is_some_and(|ip| !addresses::is_local(ip) || !addresses::is_local(manager_ip));
-
-        EngineFacts {
-            state,
-            daemon_id: self.daemon_id.clone(),
-            has_foreign_address,
-            may_be_manager: config.allow_engine_managers,
-            has_task_containers: Fact::Unasked,
-            data_root: Fact::Unasked,
-        }
-    }
-
-    async fn read_data_root(&self, record: &PairRecord) -> DataRootFacts {
-        let has_swarm_state = self.data_root.has_swarm_state().await;
-        let node_id = record.node_id().unwrap_or_default();
-        let has_mark = self.data_root.has_mark(node_id).await;
-        DataRootFacts {
-            has_swarm_state: has_swarm_state.map_err(|error| error.to_string()),
-            has_mark: has_mark.map_err(|error| error.to_string()),
-        }
-    }
-
-    /// Returns whether this is the Engine `paired`, on the same data root, whichever node it is now.
-    async fn has_data_of(&self, paired: &Paired) -> anyhow::Result<bool> {
-        let has_mark = self.data_root.has_mark(&paired.node_id).await;
-        let has_mark = has_mark.map_err(|error| error.to_string());
-        match decision::check_identity(paired, &self.daemon_id, &has_mark) {
-            Ok(()) => Ok(true),
-            Err(Refusal::DataRootUnreadable(cause)) => Err(self.unreadable_error(&cause)),
-            Err(_) => Ok(false),
-        }
-    }
-
-    /// Fails if this inactive Engine was paired before, and no longer runs on the same data.
-    /// `commands` are as for [`SwarmInfo::explain`].
-    async fn check_may_rejoin(
-        &self,
-        settings: &Settings,
-        commands: Vec<String>,
-    ) -> anyhow::Result<()> {
-        let record = &settings.pair;
-        let Some(paired) = &record.paired else {
-            return Ok(());
-        };
-
-        let data_root = self.read_data_root(record).await;
-        decision::check_data_root(paired, &self.daemon_id, &data_root)
-            .map_err(|refusal| self.explain(refusal, record, commands))
-    }
-
-    /// Returns the error for a refusal. `commands` are the shell commands with which the operator
-    /// can make the Engine a new node.
-    fn explain(
-        &self,
-        refusal: Refusal,
-        record: &PairRecord,
-        commands: Vec<String>,
-    ) -> anyhow::Error {
-        let current = self.data_root.path();
-        match refusal {
-            Refusal::DataRootLate => PairError::DataRootLate(current.to_owned()).into(),
-            Refusal::DataRootMissing => {
-                // The two paths differ if Docker has lost its setting `data-root`.
-                let recorded = record.data_root.as_deref().unwrap_or(current);
-                let missing = MissingDataRoot {
-                    path: recorded.display().to_string(),
-                    current_path: current.display().to_string(),
-                    commands,
-                };
-                PairError::DataRootMissing(missing).into()
-            }
-            Refusal::DaemonChanged => {
-                let error = PairError::DaemonChanged {
-                    data_root: current.to_owned(),
-                    command: commands.join(" && "),
-                };
-                error.into()
-            }
-            Refusal::DataRootUnreadable(cause) => self.unreadable_error(&cause),
-            Refusal::CaKeyLocked => PairError::CaKeyLocked.into(),
-            Refusal::RequestFailed(error) => anyhow::Error::msg(error),
-        }
-    }
-
-    fn unreadable_error(&self, cause: &str) -> anyhow::Error {
-        anyhow!("cannot read {}: {cause}", self.data_root.path().display())
-    }
-
-    fn manager_addrs(&self) -> Vec<String> {
-        let managers = self.remote_managers.iter().flatten();
-        managers.map(|peer| text(&peer["Addr"]).into()).collect()
-    }
-}
 
 impl plugins::Engine for Upstream {
     fn list_plugins(&self) -> BoxFuture<'_, Result<Value, String>> {
@@ -674,7 +429,10 @@ impl Pairing {
             Some(former)
                 if former.node_id != swarm.node_id && swarm.has_data_of(former).await? =>
             {
-                (former.node_id.clone(), self.named_volumes().await?)
+                (
+                    former.node_id.clone(),
+                    volume_watch::named_volumes(&self.engine).await?,
+                )
             }
             _ => Default::default(),
         };
@@ -821,58 +579,12 @@ impl Pairing {
     /// Tells `manager` of each volume that is removed, until the Engine exits. Returns at once if
     /// the Engine is unreachable.
     pub(crate) async fn watch_engine(&self, manager: Option<Channel>) {
-        let Ok(response) = self.engine.stream(VOLUME_REMOVALS_URI).await else {
-            return;
-        };
-        let mut events = event_lines(response.into_body());
-        while let Some(Ok(line)) = events.next().await {
-            let event: Value = serde_json::from_str(&line).unwrap_or_default();
-            let name = text(&event["Actor"]["ID"]);
-            if let Some(manager) = &manager
-                && !is_anonymous(name)
-                && let Err(error) = self.forget_volume(manager.clone(), name).await
-            {
-                tracing::warn!(name, %error, "cannot report removed volume");
-            }
-        }
+        volume_watch::report_removals(&self.engine, &self.state_dir, manager).await;
     }
 
     /// Checks the volumes that the leader awaits on this host after a restore. Never returns.
     pub(crate) async fn check_volumes(&self, manager: Option<Channel>) -> Infallible {
-        if let Some(manager) = manager
-            && let Ok(settings) = Settings::load(&self.state_dir)
-            && let Some(Paired { node_id, .. }) = settings.pair.paired
-            && let Some(data_root) = settings.pair.data_root
-        {
-            let checker = VolumeChecker {
-                engine: self.engine.clone(),
-                manager,
-                node_id,
-                data_root,
-                is_new_host: false,
-            };
-            checker.run().await;
-        }
-        std::future::pending().await
-    }
-
-    async fn forget_volume(&self, manager: Channel, name: &str) -> anyhow::Result<()> {
-        let record = Settings::load(&self.state_dir)?.pair;
-        let mut request = tonic::Request::new(ForgetVolumeRequest {
-            name: name.to_owned(),
-            node_id: record.node_id().unwrap_or_default().to_owned(),
-        });
-        request.set_timeout(RPC_TIMEOUT);
-        NodesClient::new(manager).forget_volume(request).await?;
-        Ok(())
-    }
-
-    async fn named_volumes(&self) -> anyhow::Result<Vec<String>> {
-        let list = self.engine.get("/volumes").await?;
-        let volumes = list["Volumes"].as_array().into_iter().flatten();
-        let volumes = volumes.filter(|volume| volume["Driver"] == "local");
-        let names = volumes.map(|volume| text(&volume["Name"]).to_owned());
-        Ok(names.filter(|name| !is_anonymous(name)).collect())
+        volume_watch::check_awaited(&self.engine, &self.state_dir, manager).await
     }
 
     /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
@@ -1026,53 +738,6 @@ impl Pairing {
     }
 }
 
-/// Returns a script for `sed` that replaces `old` in the JSON strings `"IP"` and `"IP:PORT"`.
-fn replace_address_script(old: IpAddr, new: IpAddr) -> String {
-    let [old_host, new_host] = [old, new].map(|ip| match ip {
-        IpAddr::V4(_) => ip.to_string(),
-        IpAddr::V6(_) => format!(r"\[{ip}]"),
-    });
-    format!(r#"s/"{old}"/"{new}"/g; s/"{old_host}:/"{new_host}:/g"#)
-}
-
-/// Returns whether a call failed because it reached no leader in time.
-fn lacks_leader(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unknown | Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
-    )
-}
-
-/// Directs tasks to this host's Engine while the leader is an Engine, which cannot record a pair.
-/// If the Engine has just joined, sets its labels and availability. Otherwise drains `swarmd`.
-async fn redirect_tasks(
-    manager: Channel,
-    swarmd_id: &str,
-    engine_id: &str,
-    settings: &Settings,
-) -> Result<(), Status> {
-    let mut engine = get_node(&manager, engine_id).await?;
-    let mut swarmd = get_node(&manager, swarmd_id).await?;
-
-    if settings.pair.is_joining {
-        let previous = match settings.pair.node_id() {
-            Some(id) => match get_node(&manager, id).await {
-                Err(status) if status.code() == Code::NotFound => None,
-                result => Some(result?),
-            },
-            None => None,
-        };
-        let availability = settings.initial_availability.unwrap_or_default();
-        pair::inherit_placement(&mut engine, previous.as_ref(), &swarmd, availability);
-        update_node(&manager, engine).await?;
-    } else if swarmd.spec().availability() != Availability::Drain {
-        let spec = swarmd.spec.get_or_insert_default();
-        spec.set_availability(Availability::Drain);
-        update_node(&manager, swarmd).await?;
-    }
-    Ok(())
-}
-
 /// Removes the key and the tasks from the data root `root`. If the old host's directory was copied
 /// here while Docker ran, the Engine would take them from there, and ignore its token.
 fn remove_copied_state(root: &Path) -> std::io::Result<()> {
@@ -1083,82 +748,6 @@ fn remove_copied_state(root: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the status of the local manager, unless it does not answer.
-async fn manager_status(manager: Channel) -> Option<ManagerStatus> {
-    let mut admin = AdminClient::new(manager);
-    let response = tokio::time::timeout(RPC_TIMEOUT, admin.status(StatusRequest {})).await;
-    let status = response.ok()?.ok()?.into_inner();
-
-    let protection = status.root_key.unwrap_or_default().protection;
-    Some(ManagerStatus {
-        is_paused: status.paused,
-        is_ca_key_locked: status.is_leader && protection == Protection::Unknown.name(),
-    })
-}
-
-/// Asks for the token with which an Engine takes over this host's node. Returns `None` unless this
-/// manager has just restored a backup.
-async fn replacement_token(
-    manager: Channel,
-    local_addr: SocketAddr,
-    advertised_ip: IpAddr,
-) -> anyhow::Result<Option<String>> {
-    let mut request = tonic::Request::new(ReplaceEngineRequest {
-        local_addr: local_addr.to_string(),
-        advertised_ip: advertised_ip.to_string(),
-    });
-    request.set_timeout(RPC_TIMEOUT);
-    match NodesClient::new(manager).replace_engine(request).await {
-        Ok(response) => Ok(Some(response.into_inner().token)),
-        Err(status) => match status.code() {
-            Code::FailedPrecondition | Code::Unimplemented => Ok(None),
-            _ => bail!("{}", status.message()),
-        },
-    }
-}
-
-async fn worker_token(manager: Channel) -> anyhow::Result<String> {
-    let mut control = ControlClient::new(manager);
-    let mut response = control
-        .list_clusters(ListClustersRequest::default())
-        .await?
-        .into_inner();
-    let tokens = response
-        .clusters
-        .pop()
-        .and_then(|cluster| cluster.root_ca?.join_tokens);
-    Ok(tokens.context("the cluster has no join tokens")?.worker)
-}
-
-/// Exchanges a worker token for one that also pairs the joining Engine with this node.
-async fn engine_token(
-    security: &SecurityConfig,
-    manager: &str,
-    token: &str,
-) -> anyhow::Result<String> {
-    let mut request = tonic::Request::new(IssueNodeCertificateRequest {
-        token: token.into(),
-        ..Default::default()
-    });
-    request
-        .metadata_mut()
-        .insert(METADATA_ENGINE_TOKEN, 1.into());
-
-    let mut ca = NodeCaClient::new(connect_manager(security, manager).await?);
-    match ca.issue_node_certificate(request).await {
-        Ok(response) => {
-            let pairing_token = response.metadata().get(METADATA_ENGINE_TOKEN);
-            Ok(pairing_token
-                .context("the manager returned no token")?
-                .to_str()?
-                .into())
-        }
-        // SwarmKit managers take this for a certificate request without a CSR.
-        Err(status) if status.code() == Code::InvalidArgument => Ok(token.into()),
-        Err(status) => bail!("{}", status.message()),
-    }
 }
 
 #[cfg(test)]
