@@ -165,6 +165,27 @@ fn is_foreign_log(log: &RaftLog<Overlay>, applied: LogPosition) -> bool {
         .is_ok_and(|term| term != applied.term)
 }
 
+/// The rows of a damaged database that are known to be current. Any other may be outdated, or
+/// belong to a deleted object.
+#[derive(Debug, Clone, Copy)]
+enum Trust {
+    All,
+    /// The rows that were written by this log entry or a later one.
+    From(u64),
+    Nothing,
+}
+
+impl Trust {
+    /// Returns whether a row that the log entry `index` has written is known to be current.
+    fn covers(self, index: u64) -> bool {
+        match self {
+            Trust::All => true,
+            Trust::From(first) => index >= first,
+            Trust::Nothing => false,
+        }
+    }
+}
+
 /// Copies the objects of `old_db` into `db`, unless a replay of the log will recreate them all.
 fn load_database(
     old_db: &Arc<Db>,
@@ -179,9 +200,7 @@ fn load_database(
         return Ok(());
     }
 
-    // Decide from which log index on the database's rows can be trusted: 0 means all rows, and
-    // `u64::MAX` none.
-    let current_from = match whole_log {
+    let trust = match whole_log {
         Some(log)
             if condition == Condition::Incomplete
                 || (condition == Condition::Repaired
@@ -189,14 +208,14 @@ fn load_database(
         {
             // The database may have lost writes, so redo those that the log still has.
             rewrite_from_log(old_db, log, report)?;
-            log.first_index()
+            Trust::From(log.first_index())
         }
-        None if condition == Condition::Incomplete => u64::MAX,
-        _ => 0,
+        None if condition == Condition::Incomplete => Trust::Nothing,
+        _ => Trust::All,
     };
 
     let expected = Contents::read(old_db)?;
-    copy_objects(&old_db.view(), db, &expected, current_from, report)?;
+    copy_objects(&old_db.view(), db, &expected, trust, report)?;
     Ok(())
 }
 
@@ -262,10 +281,14 @@ pub(crate) fn salvage_backup(
         None => Contents::read(&old_db)?,
     };
     let is_complete = condition != Condition::Incomplete && old_db.applied()? == expected.applied;
-    let current_from = if is_complete { 0 } else { u64::MAX };
+    let trust = if is_complete {
+        Trust::All
+    } else {
+        Trust::Nothing
+    };
 
     let RaftStores { db, log, .. } = RaftStores::open(target, ring, &RaftStoreOptions::default())?;
-    copy_objects(&old_db.view(), &db, &expected, current_from, &mut report)?;
+    copy_objects(&old_db.view(), &db, &expected, trust, &mut report)?;
     drop(old_db);
 
     let report = finish(&Store::open(db)?, log, identity, &epoch, report)?;
@@ -451,13 +474,13 @@ fn rewrite_from_log(
     Ok(())
 }
 
-/// Loads the readable objects of `view` into the empty database `db`. Only rows that were written
-/// by entry `current_from` or later are known to be current.
+/// Loads the readable objects of `view` into the empty database `db`. Reports the rows that `trust`
+/// does not cover.
 fn copy_objects(
     view: &View,
     db: &Arc<Db>,
     expected: &Contents,
-    current_from: u64,
+    trust: Trust,
     report: &mut Report,
 ) -> Result<(), StoreError> {
     // Load the objects through a store, which rebuilds the indexes. The stored counts show how many
@@ -471,7 +494,7 @@ fn copy_objects(
                 .losses
                 .push(format!("{lost} of {stored} {} objects", table.name()));
         }
-        report_doubts(view, table, current_from, report)?;
+        report_doubts(view, table, trust, report)?;
     }
     store.close();
 
@@ -613,12 +636,12 @@ fn load_objects(
     }])
 }
 
-/// Reports the rows from before entry `current_from`, and compares the rows with the name records.
+/// Reports the rows that `trust` does not cover, and compares the rows with the name records.
 /// Those are in other files, so they reveal the creations and deletions that the rows have lost.
 fn report_doubts(
     view: &View,
     table: Table,
-    current_from: u64,
+    trust: Trust,
     report: &mut Report,
 ) -> Result<(), StoreError> {
     // Collect the name of each object that has a name record, by ID.
@@ -643,7 +666,7 @@ fn report_doubts(
     let mut unindexed = Vec::new();
     each_object(view, table, |row, object| {
         let is_indexed = indexed.remove(object.id()).is_some();
-        if row.index < current_from {
+        if !trust.covers(row.index) {
             unconfirmed += 1;
             let name = object.name().unwrap_or_default();
             if has_names && !is_indexed && !name.is_empty() {
