@@ -1,7 +1,7 @@
 //! This host: its Docker Engine, the systemd units of the package, and the `swarmd` that they run.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 use swarm_manager::docker_api::Upstream;
 use swarm_manager::identity::enroll::start::read_subject;
 use swarm_manager::node::daemon::stale_containers;
+use swarm_manager::storage::dir::files;
+use swarm_manager::storage::dir::state_dir::FILE_MODE;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
@@ -305,13 +307,9 @@ fn text(value: &Value) -> String {
 /// Writes the setting durably: a manager that boots without it is cut off from the Engines.
 fn write_setting() -> anyhow::Result<()> {
     let write = || {
-        let dir = Path::new(SETTING_FILE).parent().unwrap_or(Path::new("/"));
-        fs::create_dir_all(dir)?;
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(SETTING.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(SETTING_FILE)?;
-        File::open(dir)?.sync_all()
+        let path = Path::new(SETTING_FILE);
+        fs::create_dir_all(files::parent_of(path))?;
+        files::replace(path, SETTING.as_bytes(), FILE_MODE)
     };
     write().with_context(|| format!("cannot write {SETTING_FILE}"))
 }
