@@ -4,13 +4,15 @@
 //! on the first, so the command can be interrupted and repeated on any manager.
 //!
 //! The subcommands change only the cluster ([`steps`]). Without one, the command also changes this
-//! host ([`plan`], [`switch`]), which must run the package under systemd.
+//! host ([`plan`], [`switch`]), which must run the package under systemd. Both run the loop in
+//! [`sequence`].
 
 mod checks;
 mod client;
 mod drivers;
 mod host;
 mod plan;
+mod sequence;
 mod steps;
 mod switch;
 #[cfg(test)]
@@ -28,6 +30,8 @@ use crate::cluster::backup;
 use crate::errors::error_line;
 use checks::{Finding, Severity};
 use client::Client;
+use plan::{Action, Remaining};
+use sequence::{BACKUP, Extent, Target};
 use steps::{Direction, RiskPolicy, State, Step};
 
 /// The delay before each attempt at a step. It also gives the nodes time to receive the list of
@@ -37,8 +41,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
 /// The default time limit of a step.
 const STEP_TIMEOUT: &str = "2m";
-/// Maximum leadership transfers per run, so that runs on two hosts cannot compete forever.
-const TRANSFERS_MAX: u32 = 2;
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true, after_help = switch::HELP)]
@@ -149,22 +151,56 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         bail!("cannot migrate yet: {step} (see docs/reference/migration.md)");
     }
 
-    // Only a `swarmd` manager can take the backup. One that is being demoted does not count,
-    // because it could stop midway.
-    if !steps.is_empty() && state.local_swarmd_is_manager() {
-        ensure!(
-            args.backup_dir.is_some() || state.has_backup_dir(),
-            "cannot take a backup: pass --backup-dir"
-        );
-        back_up(&client, args).await?;
+    let extent = if args.step { Extent::One } else { Extent::All };
+    let ending = sequence::drive(&ClusterOnly { migration, args }, direction, extent).await?;
+    match ending.next_action {
+        Some(action) => print_line(format!("Next step: {action}.")),
+        None => print_line(format!("Done: {}.", direction.goal())),
     }
-    migration.run_steps(args).await
 }
 
-async fn back_up(client: &Client, args: &RunArgs) -> anyhow::Result<()> {
-    print_text("==> take a backup\n")?;
-    let dir = args.backup_dir.clone();
-    backup::create(client.admin(), Format::Table, dir, &args.passphrase).await
+/// The target of `migrate run` and `migrate revert`, which leave the host to the operator.
+struct ClusterOnly<'a> {
+    migration: Migration<'a>,
+    args: &'a RunArgs,
+}
+
+impl Target for ClusterOnly<'_> {
+    type View = (Client, State);
+
+    async fn observe(&self) -> anyhow::Result<(Self::View, Remaining)> {
+        let read = async || self.migration.read_state().await;
+        let (client, state) = poll(*self.args.timeout, read).await?;
+        let steps = self
+            .migration
+            .steps(&state, RiskPolicy::new(self.args.force));
+        let remaining = Remaining {
+            actions: steps.into_iter().map(Action::Cluster).collect(),
+            can_back_up: state.local_swarmd_is_manager(),
+        };
+        Ok(((client, state), remaining))
+    }
+
+    async fn back_up(&self, (client, state): &Self::View) -> anyhow::Result<()> {
+        let dir = self.args.backup_dir.clone();
+        ensure!(
+            dir.is_some() || state.has_backup_dir(),
+            "cannot take a backup: pass --backup-dir"
+        );
+        print_line(format!("==> {BACKUP}"))?;
+        backup::create(client.admin(), Format::Table, dir, &self.args.passphrase).await
+    }
+
+    async fn perform(&self, _: &Self::View, action: &Action) -> anyhow::Result<()> {
+        let Action::Cluster(step) = action else {
+            bail!("cannot {action}: run `swarmctl migrate` without a subcommand");
+        };
+        print_line(format!("==> {action}"))?;
+        let risks = RiskPolicy::new(self.args.force);
+        self.migration
+            .complete_step(step, risks, *self.args.timeout)
+            .await
+    }
 }
 
 fn print_plan(
@@ -197,17 +233,37 @@ fn ensure_unblocked(findings: &[Finding], risks: RiskPolicy) -> anyhow::Result<(
     }
 }
 
+/// The result of one look at a change that takes time.
+enum Attempt<T> {
+    Done(T),
+    /// The change will not come, so waiting is useless.
+    Fail(anyhow::Error),
+    /// The change has not come yet, for this reason.
+    Wait(String),
+}
+
 /// Repeats `attempt` until it succeeds. Reports its errors as the reasons for the wait.
 async fn poll<T>(
     timeout: Duration,
     mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    wait_for(timeout, async || attempt().await.map(Attempt::Done)).await
+}
+
+/// Repeats `attempt` until it is done or has failed. An error, such as that of a manager which is
+/// restarting, counts as [`Attempt::Wait`].
+async fn wait_for<T>(
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<Attempt<T>>,
 ) -> anyhow::Result<T> {
     let started = Instant::now();
     let mut last_reason = String::new();
     loop {
         let result = tokio::time::timeout(timeout, attempt()).await;
         let reason = match result.context("the manager does not respond") {
-            Ok(Ok(value)) => return Ok(value),
+            Ok(Ok(Attempt::Done(value))) => return Ok(value),
+            Ok(Ok(Attempt::Fail(error))) => return Err(error),
+            Ok(Ok(Attempt::Wait(reason))) => reason,
             Ok(Err(error)) | Err(error) => error_line(&error),
         };
 
@@ -238,76 +294,37 @@ impl Migration<'_> {
         Ok((client, state))
     }
 
-    /// Performs the remaining steps, or only the first with `--step`.
-    async fn run_steps(&self, args: &RunArgs) -> anyhow::Result<()> {
-        let risks = RiskPolicy::new(args.force);
-        let timeout = *args.timeout;
-
-        let mut current = None;
-        let mut transfers = 0;
-        while let Some(next) = self.complete_step(current.as_ref(), risks, timeout).await? {
-            if args.step && current.is_some() {
-                return print_text(&format!("Next step: {next}.\n"));
-            }
-
-            transfers += u32::from(next == Step::TakeLeadership);
-            ensure!(
-                transfers <= TRANSFERS_MAX,
-                "cannot keep leadership on this host; run the command on only one manager at a time"
-            );
-
-            print_text(&format!("==> {next}\n"))?;
-            current = Some(next);
+    /// Returns the remaining steps. With `--force`, the manual `StartSwarmd` steps are skipped.
+    fn steps(&self, state: &State, risks: RiskPolicy) -> Vec<Step> {
+        let mut steps = state.steps(self.direction);
+        if risks == RiskPolicy::Accept {
+            steps.retain(|step| !matches!(step, Step::StartSwarmd(_)));
         }
-
-        // The first backup has the Engines as managers, so take another of the migrated cluster.
-        if self.direction == Direction::ToSwarmd && current.is_some() {
-            back_up(&self.read_state().await?.0, args).await?;
-        }
-        print_text(&format!("Done: {}.\n", self.direction.goal()))
+        steps
     }
 
-    /// Repeats `step` until it is done. Returns the step that follows it, or `None` if the
-    /// migration is complete. If `step` is `None`, performs nothing and returns the first step.
+    /// Repeats `step` for as long as it is the first of the remaining steps.
     async fn complete_step(
         &self,
-        step: Option<&Step>,
+        step: &Step,
         risks: RiskPolicy,
         timeout: Duration,
-    ) -> anyhow::Result<Option<Step>> {
+    ) -> anyhow::Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
-        poll(timeout, async || {
-            let next = self.perform_if_next(step, risks).await?;
-            match step {
-                Some(step) if next.as_ref() == Some(step) => bail!(step.delay_reason()),
-                _ => Ok(next),
+        wait_for(timeout, async || {
+            let (client, state) = self.read_state().await?;
+            match self.steps(&state, risks).first() {
+                Some(first) if first == step => {
+                    state.ensure_managers_healthy()?;
+                    state.ensure_connected(risks)?;
+                    client.perform(step, &state).await?;
+                    Ok(Attempt::Wait(step.delay_reason().to_owned()))
+                }
+                Some(_) => Ok(Attempt::Done(())),
+                // All steps are done. Check that the last one has not disconnected a node.
+                None => state.ensure_connected(risks).map(Attempt::Done),
             }
         })
         .await
-    }
-
-    /// Returns the first remaining step. If that is still `expected`, also performs it. With
-    /// `--force`, the manual `StartSwarmd` steps are skipped.
-    async fn perform_if_next(
-        &self,
-        expected: Option<&Step>,
-        risks: RiskPolicy,
-    ) -> anyhow::Result<Option<Step>> {
-        let (client, state) = self.read_state().await?;
-        let mut steps = state.steps(self.direction).into_iter();
-        let next = steps
-            .find(|step| !(risks == RiskPolicy::Accept && matches!(step, Step::StartSwarmd(_))));
-
-        if let Some(step) = expected
-            && next.as_ref() == expected
-        {
-            state.ensure_managers_healthy()?;
-            state.ensure_connected(risks)?;
-            client.perform(step, &state).await?;
-        } else if expected.is_some() && next.is_none() {
-            // All steps are done. Check that the last one has not disconnected a node.
-            state.ensure_connected(risks)?;
-        }
-        Ok(next)
     }
 }

@@ -104,11 +104,27 @@ pub struct MigrationSteps {
     pub awaited_hosts: Vec<String>,
 }
 
+/// The part of an observation that decides the next move of a run.
+pub struct Remaining {
+    /// The actions in order. Only the first is certain.
+    pub actions: Vec<Action>,
+    /// Whether this host's `swarmd` is a manager, which alone can take a backup. A manager that is
+    /// being demoted does not count, because it could stop midway.
+    pub can_back_up: bool,
+}
+
 impl Observation {
     pub fn plan(&self, direction: Direction) -> MigrationSteps {
         match direction {
             Direction::ToSwarmd => self.plan_to_swarmd(),
             Direction::ToEngines => self.plan_to_engines(),
+        }
+    }
+
+    pub fn remaining(&self, direction: Direction) -> Remaining {
+        Remaining {
+            actions: self.plan(direction).actions,
+            can_back_up: self.cluster.local_swarmd_is_manager(),
         }
     }
 

@@ -19,9 +19,12 @@ use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
 use super::checks::{self, Inventory};
 use super::client::Client;
 use super::host::{self, Addresses, Host, STATE_DIR};
-use super::plan::{Action, Membership, MigrationSteps, Observation, SocketUsers, is_container_of};
+use super::plan::{
+    Action, Membership, MigrationSteps, Observation, Remaining, SocketUsers, is_container_of,
+};
+use super::sequence::{self, BACKUP, Extent, Target};
 use super::steps::{Direction, RiskPolicy, raft_addr};
-use super::{Migration, STEP_TIMEOUT, TRANSFERS_MAX, ensure_unblocked, poll, print_plan};
+use super::{Attempt, Migration, STEP_TIMEOUT, ensure_unblocked, poll, print_plan, wait_for};
 use crate::cluster::backup;
 use crate::doctor;
 use crate::errors::error_line;
@@ -37,7 +40,6 @@ Examples:
   swarmctl migrate --yes --volume-affinity require
   swarmctl migrate --revert";
 
-const BACKUP: &str = "take a backup";
 /// The time that managers get to become reachable, as they may just have joined or restarted.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -90,9 +92,13 @@ pub async fn run(socket: &Path, engine_socket: &Path, args: &SwitchArgs) -> anyh
 
     // The temporary loopback address is released even if an action fails.
     let port = switch.prepare().await?;
-    let outcome = switch.perform_all(port).await;
+    let target = PreparedSwitch {
+        switch: &switch,
+        port,
+    };
+    let ending = sequence::drive(&target, direction, Extent::All).await;
     let released = switch.host.release_alias().await;
-    let (client, observation) = outcome?;
+    let (client, observation) = ending?.view;
     released?;
     switch.conclude(&client, &observation).await
 }
@@ -178,7 +184,14 @@ impl Switch<'_> {
                 findings = checks::check(self.direction, cluster, &inventory);
             }
             let mut steps = Vec::from_iter(self.nat_address.map(describe_alias));
-            steps.extend(describe(&plan));
+            steps.extend(sequence::describe(
+                observation.remaining(self.direction),
+                self.direction,
+            ));
+            if !plan.awaited_hosts.is_empty() {
+                let hosts = plan.awaited_hosts.join(", ");
+                steps.push(format!("afterwards, run this command on {hosts}"));
+            }
             print_plan(Format::Table, self.direction, &steps, &findings)?;
             ensure_unblocked(&findings, self.risks)?;
 
@@ -243,61 +256,6 @@ impl Switch<'_> {
         Ok(inventory)
     }
 
-    /// Performs the first action of the plan until it has none, and returns the final state.
-    async fn perform_all(&self, port: u16) -> anyhow::Result<(Client, Observation)> {
-        let mut performed = Vec::new();
-        loop {
-            let (client, observation) = self.observe().await?;
-            let Some(action) = observation.plan(self.direction).actions.into_iter().next() else {
-                // The first backup has the Engines as managers, so take another.
-                if self.direction == Direction::ToSwarmd && performed.iter().any(is_cluster_step) {
-                    self.back_up(&client, &observation).await?;
-                }
-                return Ok((client, observation));
-            };
-
-            // An action that keeps coming back is being undone, so do not loop forever.
-            let repeats = performed.iter().filter(|each| **each == action).count();
-            ensure!(
-                repeats < TRANSFERS_MAX as usize,
-                "cannot {action}: the change does not last; run the command on only one manager \
-                 at a time"
-            );
-
-            // Only a `swarmd` manager can take the backup.
-            if is_cluster_step(&action)
-                && !performed.iter().any(is_cluster_step)
-                && observation.cluster.local_swarmd_is_manager()
-            {
-                self.back_up(&client, &observation).await?;
-            }
-
-            print_line(format!("==> {action}"))?;
-            match &action {
-                Action::Join => self.join(&client, &observation, port).await?,
-                Action::AllowEngines => self.allow_engines().await?,
-                Action::Cluster(step) => {
-                    self.migration
-                        .complete_step(Some(step), self.risks, self.timeout)
-                        .await?;
-                }
-                Action::RestartServices => self.restart_services(&observation).await?,
-                Action::UnpinServices => self.unpin_services().await?,
-                Action::Leave => self.leave().await?,
-                Action::Unpair => self.host.unpair().await?,
-                Action::RemoveNode { id, .. } => self.remove_node(id).await?,
-            }
-            performed.push(action);
-        }
-    }
-
-    async fn back_up(&self, client: &Client, observation: &Observation) -> anyhow::Result<()> {
-        print_line(format!("==> {BACKUP}"))?;
-        let default = (!observation.cluster.has_backup_dir()).then(|| PACKAGED_BACKUP_DIR.into());
-        let dir = self.args.backup_dir.clone().or(default);
-        backup::create(client.admin(), Format::Table, dir, &self.args.passphrase).await
-    }
-
     /// Pairs and joins. After a failure the Engine gets its socket back, because `docker` serves no
     /// swarm commands on a paired host whose `swarmd` is not a manager.
     async fn join(&self, client: &Client, before: &Observation, port: u16) -> anyhow::Result<()> {
@@ -342,26 +300,27 @@ impl Switch<'_> {
                 "{reason}; check that TCP port {port} of this host is open to the other managers"
             )
         };
-        // The inner result is final; the outer error is a reason to wait.
-        let outcome = poll(self.timeout, async || {
+        wait_for(self.timeout, async || {
             match self.host.membership().await? {
-                Membership::Inactive => Ok(Err(rejection(&failure))),
-                Membership::Failed(error) => Ok(Err(rejection(&error))),
-                Membership::NotReady(state) => bail!("swarmd has not joined; its state is {state}"),
+                Membership::Inactive => Ok(Attempt::Fail(rejection(&failure))),
+                Membership::Failed(error) => Ok(Attempt::Fail(rejection(&error))),
+                Membership::NotReady(state) => Ok(Attempt::Wait(format!(
+                    "swarmd has not joined; its state is {state}"
+                ))),
                 Membership::Active => {
                     let (_, cluster) = self.migration.read_state().await?;
                     if cluster.local_swarmd_is_manager()
                         && cluster.node(&before.host.engine_id).is_some()
                     {
-                        return Ok(Ok(()));
+                        return Ok(Attempt::Done(()));
                     }
-                    Ok(Err(anyhow!(
+                    Ok(Attempt::Fail(anyhow!(
                         "swarmd has the state of an earlier node; move {STATE_DIR} away"
                     )))
                 }
             }
-        });
-        outcome.await?
+        })
+        .await
     }
 
     /// Unpairs this host unless its `swarmd` is a raft member, whose vote the others may need.
@@ -443,16 +402,15 @@ impl Switch<'_> {
         let name = service_name(service);
         let mut is_forced = false;
 
-        // The inner result is final; the outer error is a reason to wait.
-        poll(timeout, async || {
+        wait_for(timeout, async || {
             let (client, _) = self.migration.read_state().await?;
             let users = client.socket_users().await?;
             let Some(current) = users.services.iter().find(|each| each.id == service.id) else {
-                return Ok(Ok(()));
+                return Ok(Attempt::Done(()));
             };
             let mut tasks = users.tasks.iter().filter(|task| !has_stopped(task));
             let Some(stale) = tasks.find(|task| task_ids.contains(&task.id.as_str())) else {
-                return Ok(Ok(()));
+                return Ok(Attempt::Done(()));
             };
 
             // An interrupted command may have begun the update already.
@@ -460,7 +418,7 @@ impl Switch<'_> {
                 && !matches!(Phase::of(current), Phase::Paused | Phase::Failed);
             if !is_updating {
                 if is_forced {
-                    return Ok(Err(anyhow!(
+                    return Ok(Attempt::Fail(anyhow!(
                         "cannot restart service {name}: its update has failed; correct what \
                          `docker service ps --no-trunc {name}` shows, and repeat the command"
                     )));
@@ -468,9 +426,11 @@ impl Switch<'_> {
                 client.force_update(current, pin).await?;
                 is_forced = true;
             }
-            bail!("service {name} still has a task with the former socket")
+            Ok(Attempt::Wait(format!(
+                "service {name} still has a task with the former socket"
+            )))
         })
-        .await?
+        .await
     }
 
     /// Removes the pins of restarted services once their new tasks have started. An Engine leader
@@ -557,6 +517,55 @@ impl Switch<'_> {
     }
 }
 
+/// The target of a run whose plan the operator has accepted.
+struct PreparedSwitch<'a> {
+    switch: &'a Switch<'a>,
+    /// The port on which this host's `swarmd` joins.
+    port: u16,
+}
+
+impl Target for PreparedSwitch<'_> {
+    type View = (Client, Observation);
+
+    async fn observe(&self) -> anyhow::Result<(Self::View, Remaining)> {
+        let (client, observation) = self.switch.observe().await?;
+        let remaining = observation.remaining(self.switch.direction);
+        Ok(((client, observation), remaining))
+    }
+
+    async fn back_up(&self, (client, observation): &Self::View) -> anyhow::Result<()> {
+        print_line(format!("==> {BACKUP}"))?;
+        let args = self.switch.args;
+        let default = (!observation.cluster.has_backup_dir()).then(|| PACKAGED_BACKUP_DIR.into());
+        let dir = args.backup_dir.clone().or(default);
+        backup::create(client.admin(), Format::Table, dir, &args.passphrase).await
+    }
+
+    async fn perform(
+        &self,
+        (client, observation): &Self::View,
+        action: &Action,
+    ) -> anyhow::Result<()> {
+        print_line(format!("==> {action}"))?;
+        let switch = self.switch;
+        match action {
+            Action::Join => switch.join(client, observation, self.port).await,
+            Action::AllowEngines => switch.allow_engines().await,
+            Action::Cluster(step) => {
+                switch
+                    .migration
+                    .complete_step(step, switch.risks, switch.timeout)
+                    .await
+            }
+            Action::RestartServices => switch.restart_services(observation).await,
+            Action::UnpinServices => switch.unpin_services().await,
+            Action::Leave => switch.leave().await,
+            Action::Unpair => switch.host.unpair().await,
+            Action::RemoveNode { id, .. } => switch.remove_node(id).await,
+        }
+    }
+}
+
 /// Prints a command for each container with a former Docker socket that no run will replace.
 fn warn_of_stale_containers(direction: Direction, observation: &Observation) {
     for name in &observation.host.stale_containers {
@@ -577,25 +586,8 @@ fn warn_of_stale_containers(direction: Direction, observation: &Observation) {
     }
 }
 
-fn is_cluster_step(action: &Action) -> bool {
-    matches!(action, Action::Cluster(_))
-}
-
 fn describe_alias(ip: IpAddr) -> String {
     format!("add {ip} to the loopback interface meanwhile, as this host cannot reach that address")
-}
-
-/// Returns the lines of a plan, with the backup and the work on other hosts.
-fn describe(plan: &MigrationSteps) -> Vec<String> {
-    let mut lines: Vec<_> = plan.actions.iter().map(Action::to_string).collect();
-    if let Some(position) = plan.actions.iter().position(is_cluster_step) {
-        lines.insert(position, BACKUP.to_owned());
-    }
-    if !plan.awaited_hosts.is_empty() {
-        let hosts = plan.awaited_hosts.join(", ");
-        lines.push(format!("afterwards, run this command on {hosts}"));
-    }
-    lines
 }
 
 async fn addresses(observation: &Observation, port: u16) -> anyhow::Result<Addresses> {

@@ -35,7 +35,7 @@ fn manager(name: &str, version: &str, addr: &str) -> Node {
 
 /// Returns four managers as seen by the leader `s1`: the Engines `e1` and `e2`, paired with the
 /// `swarmd` nodes `s1` and `s2`.
-fn mixed_group() -> State {
+pub(super) fn mixed_group() -> State {
     let nodes = (1..=2).flat_map(|host| {
         let mut engine = manager(&format!("e{host}"), "26.1", &format!("10.0.0.{host}:2377"));
         let mut swarmd = manager(
@@ -56,11 +56,11 @@ fn mixed_group() -> State {
     }
 }
 
-fn node<'a>(state: &'a mut State, id: &str) -> &'a mut Node {
+pub(super) fn node<'a>(state: &'a mut State, id: &str) -> &'a mut Node {
     state.nodes.iter_mut().find(|node| node.id == id).unwrap()
 }
 
-fn demote(node: &mut Node) {
+pub(super) fn demote(node: &mut Node) {
     node.set_role(NodeRole::Worker);
     node.spec.get_or_insert_default().desired_role = node.role;
     node.manager_status = None;
@@ -526,7 +526,7 @@ fn engine_listeners_become_valid_settings() {
 }
 
 /// Returns the view from the paired host of `e1`, with a service that mounts the Docker socket.
-fn observe(cluster: State) -> Observation {
+pub(super) fn observe(cluster: State) -> Observation {
     Observation {
         host: HostState {
             engine_id: "e1".into(),
