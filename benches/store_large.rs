@@ -174,9 +174,8 @@ async fn measure_load(dir: &Path, tasks: u64) {
         created.expect("create a service");
     }
     for number in 0..tasks {
-        let object = task(number);
-        let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
-        created.expect("create a task");
+        let created = batch.update::<_, StoreError>(|tx| tx.create(task(number)));
+        created.await.expect("create a task");
     }
     batch.commit().await.expect("the batch commits");
     let seconds = start.elapsed().as_secs_f64();

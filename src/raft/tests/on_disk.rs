@@ -564,7 +564,7 @@ mod integration {
             let mut batch = manager.store.batch();
             for number in 0..OBJECTS {
                 let new = object(number);
-                let created = batch.update::<_, StoreError>(|tx| tx.create(new).map(drop));
+                let created = batch.update::<_, StoreError>(|tx| tx.create(new.clone()).map(drop));
                 created.await.unwrap();
             }
 
@@ -575,7 +575,7 @@ mod integration {
                 let updated = batch.update::<_, StoreError>(|tx| {
                     let stored = tx.get::<ConfigObject>(&changed.id)?;
                     changed.meta = stored.and_then(|stored| stored.meta);
-                    tx.update(changed).map(drop)
+                    tx.update(changed.clone()).map(drop)
                 });
                 updated.await.unwrap();
             }

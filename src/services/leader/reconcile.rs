@@ -444,7 +444,7 @@ pub(crate) async fn update_item<R: Send>(
     batch: &mut Batch,
     action: &'static str,
     id: &str,
-    change: impl FnOnce(&mut Tx) -> Result<R, StoreError> + Send,
+    change: impl FnMut(&mut Tx) -> Result<R, StoreError> + Send,
 ) -> Result<Option<R>, StoreError> {
     skip_object_error(batch.update(change).await, action, id)
 }

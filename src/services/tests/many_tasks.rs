@@ -44,8 +44,8 @@ impl Fixture {
             let mut batch = self.store.batch();
             for object in objects {
                 let put = batch.update(|tx: &mut Tx| match tx.get::<T>(object.id())? {
-                    Some(_) => tx.update(object).map(|_| ()),
-                    None => tx.create(object).map(|_| ()),
+                    Some(_) => tx.update(object.clone()).map(|_| ()),
+                    None => tx.create(object.clone()).map(|_| ()),
                 });
                 put.await.expect("the object is stored");
             }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::pipeline::{Origin, Outcome, TxStart};
-use super::proposal::{MAX_REQUEST_BYTES, REQUEST_ID_BYTES};
+use super::proposal::MAX_REQUEST_BYTES;
 use super::tx::Tx;
 use super::{Store, Writer};
 use crate::storage::{ProposeError, StoreError, metrics};
@@ -70,9 +70,12 @@ impl Batch {
     ///
     /// Other transactions may run between calls, so `f` must re-read what it depends on. Once a
     /// part fails to commit, every later call returns that error.
+    ///
+    /// If the changes of `f` do not fit into the open part, they are undone, that part is proposed,
+    /// and `f` runs again in a new one. Any effect of `f` outside the transaction must allow that.
     pub async fn update<R, E>(
         &mut self,
-        f: impl FnOnce(&mut Tx) -> Result<R, E> + Send,
+        f: impl FnMut(&mut Tx) -> Result<R, E> + Send,
     ) -> Result<R, E>
     where
         R: Send,
@@ -124,7 +127,7 @@ impl Batch {
     fn run_update<R, E>(
         &self,
         writer: &mut Writer,
-        f: impl FnOnce(&mut Tx) -> Result<R, E>,
+        mut f: impl FnMut(&mut Tx) -> Result<R, E>,
     ) -> Result<R, E>
     where
         E: From<StoreError>,
@@ -134,59 +137,50 @@ impl Batch {
         if !writer.open.as_ref().is_some_and(|open| self.owns(open)) {
             store.propose_open_part(writer);
         }
-        self.check_error()?;
-        let (mut tx, mut tx_start) = match writer.open.take() {
-            Some(open) => (open.tx, open.tx_start),
-            None => store.begin(),
-        };
 
-        // A panic in `f` loses the open transaction, so poison the batch until `f` returns.
-        self.status.lock().error = Some(StoreError::Rule("a batch update panicked"));
-        let savepoint = tx.savepoint();
-        let result = f(&mut tx);
-        self.status.lock().error = None;
+        // This runs at most twice, because the second part starts empty.
+        loop {
+            self.check_error()?;
+            let (mut tx, tx_start) = match writer.open.take() {
+                Some(open) => (open.tx, open.tx_start),
+                None => store.begin(),
+            };
+            let has_earlier_calls = !tx.changes().is_empty();
 
-        let result = match result {
-            Ok(value) if tx.request_bytes() > MAX_REQUEST_BYTES => {
-                let bytes = tx.request_bytes();
-                // Move the changes of this call to a new part, unless they alone are too large.
-                let call_fits = bytes - savepoint.bytes + REQUEST_ID_BYTES <= MAX_REQUEST_BYTES;
-                match call_fits.then(|| tx.split_off(&savepoint)).flatten() {
-                    Some(rest) => {
-                        self.new_part(tx, tx_start).propose(store);
-                        tx = rest;
-                        // Later writes to `rest` use the next object version; see `split_off`.
-                        tx_start.object_version = tx_start.object_version.map(|old| old + 1);
-                        Ok(value)
-                    }
-                    None => Err(E::from(ProposeError::TooLarge(bytes).into())),
-                }
+            // A panic in `f` loses the open transaction, so poison the batch until `f` returns.
+            self.status.lock().error = Some(StoreError::Rule("a batch update panicked"));
+            let savepoint = tx.savepoint();
+            let mut result = f(&mut tx);
+            self.status.lock().error = None;
+
+            let overflows = result.is_ok() && tx.request_bytes() > MAX_REQUEST_BYTES;
+            if overflows {
+                result = Err(E::from(ProposeError::TooLarge(tx.request_bytes()).into()));
             }
-            result => result,
-        };
-        if result.is_err() {
-            tx.roll_back(&savepoint);
-        }
+            if result.is_err() {
+                tx.roll_back(&savepoint);
+            }
 
-        // Hand the transaction back for the next update, and propose it once it is full.
-        let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
-        writer.open = Some(self.new_part(tx, tx_start));
-        if full {
-            store.propose_open_part(writer);
+            // Hand the transaction back for the next update, and propose it once it is full.
+            let must_repeat = overflows && has_earlier_calls;
+            let is_full =
+                tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
+            writer.open = Some(OpenPart {
+                owner: self.status.clone(),
+                tx,
+                tx_start,
+            });
+            if is_full || must_repeat {
+                store.propose_open_part(writer);
+            }
+            if !must_repeat {
+                return result;
+            }
         }
-        result
     }
 
     fn owns(&self, part: &OpenPart) -> bool {
         Arc::ptr_eq(&part.owner, &self.status)
-    }
-
-    fn new_part(&self, tx: Tx, tx_start: TxStart) -> OpenPart {
-        OpenPart {
-            owner: self.status.clone(),
-            tx,
-            tx_start,
-        }
     }
 
     /// Commits the open part and waits for all parts. Dropping the batch discards the open part.

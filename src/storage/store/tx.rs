@@ -7,7 +7,6 @@
 //!
 //! Transactions are serializable, because the store runs only one closure at a time.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
@@ -22,7 +21,7 @@ use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
 use crate::storage::records::{Query, Record, RecordTable, encoding};
 use crate::storage::tables::counts::TaskCounts;
-use crate::storage::tables::keys::{Id, Index, Key, LookupKeyBuilder};
+use crate::storage::tables::keys::{Id, Index, LookupKeyBuilder};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 use crate::storage::watch::Change;
 use crate::storage::{By, StoreError};
@@ -75,7 +74,7 @@ pub(super) struct Savepoint {
     /// The number of changes made until then.
     changes: usize,
     /// The encoded size of the request until then.
-    pub bytes: usize,
+    bytes: usize,
 }
 
 impl Source for Tx {
@@ -455,15 +454,14 @@ impl Tx {
         }
     }
 
-    /// Undoes the changes since `savepoint` and returns them.
-    pub(super) fn roll_back(&mut self, savepoint: &Savepoint) -> Vec<TxChange> {
-        let undone = self.changes.split_off(savepoint.changes);
+    /// Undoes the changes since `savepoint`.
+    pub(super) fn roll_back(&mut self, savepoint: &Savepoint) {
         self.bytes = savepoint.bytes;
-        if !undone.is_empty() {
+        if self.changes.len() > savepoint.changes {
+            self.changes.truncate(savepoint.changes);
             self.own_overlay = Overlay::default();
             self.own_overlay.apply_all(&self.changes, OWN_SEQUENCE);
         }
-        undone
     }
 
     /// Returns this transaction's changes so far, in order. Updates include the old object.
@@ -493,30 +491,6 @@ impl Tx {
 
     pub(super) fn into_changes(self) -> Vec<TxChange> {
         self.changes
-    }
-
-    /// Moves the changes since `savepoint` into a new transaction. The moved changes keep their
-    /// version, and later writes get the next one. Returns `None` if both halves touch the same
-    /// object, because two log entries would then write it with the same version.
-    pub(super) fn split_off(&mut self, savepoint: &Savepoint) -> Option<Tx> {
-        let (first, second) = self.changes.split_at(savepoint.changes);
-        let touched: HashSet<&Key> = first.iter().map(|change| &change.row).collect();
-        if second.iter().any(|change| touched.contains(&change.row)) {
-            return None;
-        }
-
-        let mut mode = self.mode.clone();
-        if let Mode::Propose(Some(stamp)) = &mut mode {
-            stamp.version += 1;
-        }
-        let mut pending = Overlay::clone(&self.pending);
-        pending.apply_all(first, OWN_SEQUENCE);
-
-        let mut rest = Tx::new(self.state.clone(), Arc::new(pending), mode);
-        rest.bytes += self.bytes - savepoint.bytes;
-        rest.changes = self.roll_back(savepoint);
-        rest.own_overlay.apply_all(&rest.changes, OWN_SEQUENCE);
-        Some(rest)
     }
 }
 
@@ -591,23 +565,5 @@ mod tests {
             let was_refused = created.is_err_and(|error| error.is_refused_for_space());
             assert_eq!(was_refused, is_refused, "{free_mib} MiB");
         }
-    }
-
-    #[test]
-    fn transaction_is_split_only_between_changes_of_different_objects() {
-        let store = TestStore::new();
-        let mut tx = begin(&store, None);
-        let first = tx.create(service("a", "a")).unwrap();
-        let savepoint = tx.savepoint();
-        tx.update((*first).clone()).unwrap();
-        assert!(tx.split_off(&savepoint).is_none());
-
-        let savepoint = tx.savepoint();
-        tx.create(service("b", "b")).unwrap();
-        let rest = tx.split_off(&savepoint).unwrap();
-        assert_eq!((tx.changes().len(), rest.changes().len()), (2, 1));
-        assert_eq!(rest.stamp().version, tx.stamp().version + 1);
-        assert!(rest.name_owner(Table::Service, "a").unwrap().is_some());
-        assert!(rest.name_owner(Table::Service, "b").unwrap().is_some());
     }
 }

@@ -8,7 +8,7 @@ use crate::api::types::*;
 use crate::storage::store::proposal::{self, MAX_REQUEST_BYTES};
 use crate::storage::testutil::TestStore;
 use crate::storage::{
-    Action, Interest, ProposeError, StoreError, StoreObject, Subscription, Table,
+    Action, Interest, ProposeError, StoreError, StoreObject, Subscription, Table, Tx,
 };
 
 /// Builds a service whose encoding is slightly larger than `padding`.
@@ -34,7 +34,9 @@ async fn many_creations_become_few_entries() {
     let mut batch = store.batch();
     for number in 0..405 {
         let object = task(&format!("{number:03}"), "s", number);
-        let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
+        let created = batch
+            .update::<_, StoreError>(|tx| tx.create(object.clone()))
+            .await;
         created.unwrap();
     }
     batch.commit().await.unwrap();
@@ -51,7 +53,9 @@ async fn large_changes_are_split_below_the_limit() {
     let mut batch = store.batch();
     for number in 0..100 {
         let object = padded_service(&format!("s{number:03}"), 100 << 10);
-        let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
+        let created = batch
+            .update::<_, StoreError>(|tx| tx.create(object.clone()))
+            .await;
         created.unwrap();
     }
     batch.commit().await.unwrap();
@@ -86,6 +90,38 @@ async fn each_batch_entry_gets_a_new_version() {
     batch.commit().await.unwrap();
     assert_eq!(store.proposer().history().len(), 2);
     assert_ne!(changed.version(), created.version());
+}
+
+#[tokio::test]
+async fn call_that_fits_alone_commits_although_the_open_part_has_written_its_row() {
+    let store = TestStore::new();
+    let mut batch = store.batch();
+    let created = batch.update::<_, StoreError>(|tx| tx.create(padded_service("a", 900 << 10)));
+    let created = created.await.unwrap();
+
+    // Two versions of the row exceed one entry.
+    let rewrite = |padding| {
+        move |tx: &mut Tx| {
+            let meta = tx.get::<Service>("a")?.ok_or(StoreError::NotExist)?.meta;
+            tx.update(Service {
+                meta,
+                ..padded_service("a", padding)
+            })
+        }
+    };
+    let changed = batch.update(rewrite(1000 << 10)).await.unwrap();
+    assert_ne!(changed.version(), created.version());
+
+    // A call that does not fit alone fails, and costs the earlier calls nothing.
+    let refusal = batch.update(rewrite(MAX_REQUEST_BYTES)).await;
+    assert!(matches!(
+        refusal,
+        Err(StoreError::Propose(ProposeError::TooLarge(_)))
+    ));
+    batch.commit().await.unwrap();
+    assert_eq!(store.proposer().history().len(), 2);
+    let stored = store.view(|view| view.get::<Service>("a")).unwrap();
+    assert_eq!(stored, Some(changed));
 }
 
 #[tokio::test]
@@ -214,7 +250,9 @@ async fn batch_stays_failed_after_commit_error() {
     let mut failed = 0;
     for number in 0..450 {
         let object = task(&format!("{number:03}"), "s", number);
-        let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
+        let created = batch
+            .update::<_, StoreError>(|tx| tx.create(object.clone()))
+            .await;
         if number == 250 {
             store.proposer().refuse(None);
         }

@@ -113,10 +113,10 @@ async fn deleted_objects_use_no_space() {
             let name = format!("service-{cycle}-{number}");
             let (service, network, secret, task) = indexed_objects(number, &name);
             let created = batch.update::<_, StoreError>(|tx| {
-                tx.create(service)?;
-                tx.create(network)?;
-                tx.create(secret)?;
-                tx.create(task).map(drop)
+                tx.create(service.clone())?;
+                tx.create(network.clone())?;
+                tx.create(secret.clone())?;
+                tx.create(task.clone()).map(drop)
             });
             created.await.unwrap();
         }

@@ -215,7 +215,9 @@ mod counted {
                 desired_state: TaskState::Running as i32,
                 ..task(&id(number), &service(number), number)
             };
-            let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
+            let created = batch
+                .update::<_, StoreError>(|tx| tx.create(object.clone()))
+                .await;
             created.unwrap();
         }
         batch.commit().await.unwrap();

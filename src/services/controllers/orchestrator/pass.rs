@@ -164,8 +164,16 @@ async fn advance_slots<M: ServiceMode>(
     let factory = &pass.factory;
     let readiness = Readiness::at(factory.now).after_load(pass.loaded_at);
 
+    // The batch may undo and repeat a call, so a restart is counted only after its last call.
+    let mut uncounted: Option<(String, Arc<Task>, SlotKey)> = None;
     let mut batch = store.batch();
     let outcomes = update_items(&mut batch, "advance a task", &tasks, |tx, due| {
+        if let Some((old_id, new, key)) = uncounted.take()
+            && old_id != due.id
+        {
+            pass.history.record(&new, key, factory.now);
+        }
+
         let Some(task) = tx
             .get::<Task>(&due.id)?
             .filter(|task| task::is_runnable(task) || lifecycle::is_late_result(task))
@@ -196,11 +204,14 @@ async fn advance_slots<M: ServiceMode>(
         if let Some(new) = outcome.created.take()
             && outcome.uses_attempt
         {
-            pass.history.record(&new, slot.key, factory.now);
+            uncounted = Some((due.id.clone(), new, slot.key));
         }
         Ok(Some(outcome))
     })
     .await?;
+    if let Some((_, new, key)) = uncounted {
+        pass.history.record(&new, key, factory.now);
+    }
 
     // Requeue each task: for a restart, for the end of its wait, or at once if more may be
     // possible.

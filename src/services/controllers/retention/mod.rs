@@ -412,19 +412,19 @@ async fn apply(
 ) -> Result<(), StoreError> {
     let mut batch = store.batch();
     for edit in edits.into_iter().rev() {
-        batch
-            .update(|tx| match edit {
-                Edit::Delete { id, horizon_id } => {
-                    if let Some((id, horizon)) =
-                        horizon_id.and_then(|id| horizons.remove_entry(&id))
-                    {
-                        tx.put_record(&horizon, &id)?;
+        match edit {
+            Edit::Delete { id, horizon_id } => {
+                let horizon = horizon_id.and_then(|id| horizons.remove_entry(&id));
+                let delete = |tx: &mut Tx| {
+                    if let Some((horizon_id, horizon)) = &horizon {
+                        tx.put_record(horizon, horizon_id)?;
                     }
                     tx.delete_record::<HistoryRecord>(&id)
-                }
-                Edit::DropSpec { id } => drop_spec(tx, &id),
-            })
-            .await?;
+                };
+                batch.update(delete).await?;
+            }
+            Edit::DropSpec { id } => batch.update(|tx| drop_spec(tx, &id)).await?,
+        }
     }
     batch.commit().await
 }

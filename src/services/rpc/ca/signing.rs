@@ -288,7 +288,7 @@ async fn sign_all(store: Store, work: Work) -> Result<BatchOutcome, StoreError> 
             SignOutcome::Done(result) => {
                 completed += 1;
                 update_item(&mut batch, "store the certificate", &node.id, |tx| {
-                    store_certificate(tx, &node, result)
+                    store_certificate(tx, &node, result.clone())
                 })
                 .await?;
             }
