@@ -31,6 +31,10 @@ pub(crate) const JOIN_ADDR_UNKNOWN: &str = "unknown";
 /// The status message of the former node of a paired Engine.
 pub(crate) const MESSAGE_RETIRED: &str = "the Engine has joined again as a new node";
 
+/// The status message of an Engine that is [locked out](is_locked_out).
+pub(crate) const MESSAGE_LOCKED_OUT: &str =
+    "its manager is locked or stopped, and its containers are still running";
+
 const KEY_PREFIX: &str = "swarmmanager.pair.";
 const ENGINE_KEY: &str = "swarmmanager.pair.engine";
 const SWARMD_KEY: &str = "swarmmanager.pair.swarmd";
@@ -82,6 +86,13 @@ pub fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
 /// Returns whether a node is down because its Engine now has another node ID.
 pub(crate) fn is_retired(node: &Node) -> bool {
     node.status().message == MESSAGE_RETIRED
+}
+
+/// Returns whether a node is an Engine that is down only because autolock refuses it a session
+/// until the manager of its host is unlocked. The Engine has not restarted, so its containers run
+/// on, and it cannot be told to stop them.
+pub(crate) fn is_locked_out(node: &Node) -> bool {
+    node.status().message == MESSAGE_LOCKED_OUT
 }
 
 /// Returns whether a node is a worker and is not being promoted.

@@ -20,10 +20,10 @@ use tracing::{info, warn};
 
 use super::batching::Pacer;
 use super::counters::Counters;
-use super::deadline::{NodeFacts, Since, deadline};
+use super::deadline::{LOCKOUT_GRACE, NodeFacts, Since, deadline};
 use super::reconnect_window::ReconnectWindow;
 use super::registry::duplicate_node::Duplicate;
-use super::registry::{Expiry, MESSAGE_LATE, Registry};
+use super::registry::{Expiry, MESSAGE_LATE, MESSAGE_TIMEOUT, Registry};
 use super::settings::{
     AGENT_TIMEOUT, NODE_CHANGES_MAX, PeriodInUse, STATUS_REWRITES_MAX, Settings, WRITE_PERIOD,
     grace_from_label, jittered_period, registration_time,
@@ -251,6 +251,9 @@ impl ActiveTerm {
                     registry.add_unknown(&node.id, deadline);
                 }
 
+                if pair::is_locked_out(node) {
+                    registry.lock_out(&node.id, deadline + LOCKOUT_GRACE);
+                }
                 if let Some(duplicate) = Duplicate::of(node) {
                     registry.add_duplicate(&node.id, duplicate, now);
                 }
@@ -413,6 +416,15 @@ impl ActiveTerm {
         });
     }
 
+    /// Records that autolock has refused a session to an Engine whose containers are still running.
+    pub(super) fn lock_out(&self, node_id: &str) {
+        self.with_registry(|registry| {
+            if registry.lock_out(node_id, Instant::now() + LOCKOUT_GRACE) {
+                self.queue_node_state(&node_id.into(), NodeState::Down, pair::MESSAGE_LOCKED_OUT);
+            }
+        });
+    }
+
     /// Queues a write of the node's state. The caller must hold the registry lock: otherwise the
     /// node could register in between, and this write would overwrite its `READY` state.
     fn queue_node_state(&self, node_id: &Arc<str>, state: NodeState, message: &'static str) {
@@ -523,6 +535,10 @@ impl ActiveTerm {
             };
             for node_id in registry.grant_extra_grace(now, extended) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
+            }
+
+            for node_id in registry.end_lockouts(now) {
+                self.queue_node_state(&node_id, NodeState::Down, MESSAGE_TIMEOUT);
             }
 
             let expiries = registry.expire(now, self.settings.orphan_tasks_after);

@@ -18,6 +18,10 @@ const GRACE_PERIODS_AFTER_ELECTION: u32 = 6;
 /// on its host.
 const UNLOCK_GRACE: Duration = Duration::from_secs(120);
 
+/// Time after its last call for which an Engine that is refused a session is taken to be running.
+/// It calls within 8 s, but may first lose several attempts to its own manager and to an election.
+pub(super) const LOCKOUT_GRACE: Duration = Duration::from_secs(60);
+
 /// Time from the first election after a cold start in which the other hosts may still be booting.
 const COLD_START_GRACE: Duration = Duration::from_secs(120);
 

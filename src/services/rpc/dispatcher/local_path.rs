@@ -23,7 +23,7 @@ const REMOTE_WEIGHT: i64 = 5;
 
 /// The local path of one Engine.
 pub(crate) struct LocalPath<'a> {
-    engine: &'a Node,
+    pub engine: &'a Node,
     pub manager_id: &'a str,
     /// `None` until the manager has reported it.
     addr: Option<SocketAddr>,

@@ -145,10 +145,12 @@ async fn turn_away_engine(
         let _ = tokio::time::timeout(AGENT_TIMEOUT, Box::pin(record)).await;
     }
 
-    // An Engine that has had a session since its start is the original, and has merely
-    // picked the wrong manager.
+    // An Engine that has had a session since its start is the original, and still has its
+    // containers. It has picked the wrong manager, or its own is locked.
     if session_id.is_empty() {
         active.detect_copy(caller, path.manager_id);
+    } else if !pair::is_retired(path.engine) {
+        active.lock_out(id);
     }
     session::redirect(active, caller, path, session_id).await
 }

@@ -17,7 +17,7 @@ use super::registry::Registry;
 use super::registry::duplicate_node::Duplicate;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
-use crate::api::{task, time};
+use crate::api::{pair, task, time};
 use crate::services::model::csi::state::confirm_unpublished;
 use crate::services::model::facts::{Interruption, TaskFacts};
 use crate::services::model::restore::Inventory;
@@ -193,7 +193,8 @@ fn update_if_changed<T: crate::storage::StoreObject>(
     Ok(Outcome::Done)
 }
 
-/// Returns the updated node, or `None` if nothing changes. A `duplicate` replaces the message.
+/// Returns the updated node, or `None` if nothing changes. A `duplicate` replaces the message,
+/// except the one that keeps the writers of a locked host from being replaced.
 pub(crate) fn updated_node(
     node: &Node,
     update: &NodeUpdate,
@@ -204,8 +205,8 @@ pub(crate) fn updated_node(
     let status = NodeStatus {
         state: update.state as i32,
         message: match duplicate {
-            Some(duplicate) => duplicate.to_string(),
-            None => update.message.to_owned(),
+            Some(duplicate) if update.message != pair::MESSAGE_LOCKED_OUT => duplicate.to_string(),
+            _ => update.message.to_owned(),
         },
         addr: new_addr.unwrap_or(&old_status.addr).clone(),
     };
@@ -293,9 +294,11 @@ fn is_interruption(task: &Task, status: &TaskStatus, context: &WriteContext<'_>)
 }
 
 /// Returns the task in state `ORPHANED`, or `None` if it is not on the node, has stopped, or must
-/// stay until its agent reports on it.
+/// stay until its agent reports on it. That includes a job's task that keeps its slot, which would
+/// otherwise be repeated.
 pub(crate) fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
-    if task.node_id != node_id || task::has_stopped(task) || task::writes_to_mount(task) {
+    let awaits_report = task::writes_to_mount(task) || task.desired_state == task::COMPLETE;
+    if task.node_id != node_id || task::has_stopped(task) || awaits_report {
         return None;
     }
     let mut task = task.clone();

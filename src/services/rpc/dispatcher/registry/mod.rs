@@ -8,6 +8,9 @@
 //! [`Registry::register`] afterwards. A node that misses a heartbeat is *late*, which is stored as
 //! `DISCONNECTED`. At its deadline it may be granted one *extra grace period*. Then it is *down*,
 //! and its next deadline is the time at which its tasks are orphaned.
+//!
+//! An Engine is *locked out* while it keeps calling with an old session ID, and autolock refuses it.
+//! It goes down like any node, but with a message that says that its containers are still running.
 
 pub(crate) mod duplicate_node;
 pub(crate) mod inventory;
@@ -25,6 +28,7 @@ use self::session::{EndReason, LiveSession};
 use super::deadline::Reason;
 use super::error::DispatcherError;
 use super::settings::{GRACE_PERIODS, RATE_LIMIT_COUNT};
+use crate::api::pair::MESSAGE_LOCKED_OUT;
 
 /// Status message after a missed heartbeat.
 pub(crate) const MESSAGE_LATE: &str = "heartbeat missed";
@@ -166,6 +170,8 @@ pub(crate) enum Expiry {
 pub(crate) struct Registry {
     entries: HashMap<Arc<str>, Entry>,
     deadlines: Deadlines,
+    /// The Engines that are locked out, each with the time by which it must call again.
+    lockouts: BTreeMap<Arc<str>, Instant>,
     /// Sequence number of the latest `Session` call of any node.
     last_request_number: u64,
 }
@@ -184,6 +190,27 @@ impl Registry {
         entry.end_session(EndReason::Expired);
         entry.set_presence(Presence::Down);
         self.deadlines.set(entry, Some(deadline));
+        self.lockouts.remove(node_id);
+    }
+
+    /// Records that an Engine is locked out until `deadline`. Returns true if the node is already
+    /// down, and its status must now be changed to say so.
+    pub(crate) fn lock_out(&mut self, node_id: &str, deadline: Instant) -> bool {
+        self.lockouts.insert(node_id.into(), deadline).is_none() && self.is_marked_down(node_id)
+    }
+
+    /// Forgets the locked-out Engines that have stopped calling, as after a reboot. Returns those
+    /// that are down, whose status must no longer say that their containers are running.
+    pub(crate) fn end_lockouts(&mut self, now: Instant) -> Vec<Arc<str>> {
+        let ended = self.lockouts.extract_if(.., |_, deadline| *deadline <= now);
+        let mut node_ids: Vec<Arc<str>> = ended.map(|(node_id, _)| node_id).collect();
+        node_ids.retain(|node_id| self.is_marked_down(node_id));
+        node_ids
+    }
+
+    fn is_marked_down(&self, node_id: &str) -> bool {
+        let entry = self.entries.get(node_id);
+        entry.is_some_and(|entry| matches!(entry.presence, Presence::Down | Presence::Orphaned))
     }
 
     /// Decides whether a caller at `host` may have a new session.
@@ -309,6 +336,7 @@ impl Registry {
             .ok_or(DispatcherError::NotRegistered)?;
 
         self.deadlines.set(entry, Some(deadline));
+        self.lockouts.remove(node_id);
         entry.claims.record_heartbeat();
         entry.grace_granted = false;
         entry.was_turned_away = false;
@@ -343,6 +371,7 @@ impl Registry {
         entry.end_session(EndReason::Replaced);
         entry.set_presence(Presence::Registered(Arc::clone(&session)));
         self.deadlines.set(entry, Some(deadline));
+        self.lockouts.remove(node_id);
         entry.claims.record_session(host);
         (session, was_late_or_down)
     }
@@ -485,6 +514,11 @@ impl Registry {
             self.deadlines.set(entry, None);
 
             let message = match entry.presence {
+                Presence::Registered(_) | Presence::Unknown
+                    if self.lockouts.contains_key(&node_id) =>
+                {
+                    MESSAGE_LOCKED_OUT
+                }
                 Presence::Registered(_) => MESSAGE_TIMEOUT,
                 Presence::Unknown => MESSAGE_TIMEOUT_UNKNOWN,
                 Presence::Down => {
@@ -508,6 +542,9 @@ impl Registry {
     pub(crate) fn extend_deadlines(&mut self, deadline: Instant) {
         for entry in self.entries.values_mut() {
             self.deadlines.postpone(entry, deadline);
+        }
+        for next_call in self.lockouts.values_mut() {
+            *next_call = deadline.max(*next_call);
         }
     }
 
@@ -551,6 +588,7 @@ impl Registry {
 
     /// Removes a node and ends its session.
     pub(crate) fn remove(&mut self, node_id: &str) {
+        self.lockouts.remove(node_id);
         if let Some(mut entry) = self.entries.remove(node_id) {
             entry.end_session(EndReason::Removed);
             self.deadlines.set(&mut entry, None);
@@ -573,6 +611,7 @@ impl Registry {
             entry.end_session(EndReason::Stopped);
         }
         self.deadlines.queue.clear();
+        self.lockouts.clear();
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {

@@ -131,6 +131,69 @@ async fn engine_that_waits_for_an_unlock_is_down_only_after_two_minutes() {
     }
 }
 
+/// Lets `e2` call the leader with this session ID for some time. Returns how it is then stored: as
+/// down, and as locked out.
+async fn call_for(harness: &Harness, session_id: &str, duration: Duration) -> (bool, bool) {
+    let end = tokio::time::Instant::now() + duration;
+    while tokio::time::Instant::now() < end {
+        let request = SessionRequest {
+            session_id: session_id.to_owned(),
+            ..SessionRequest::default()
+        };
+        let response = harness.dispatcher.session(request_from("e2", request));
+        let message = response.await.unwrap().into_inner().next().await;
+        assert_eq!(message.unwrap().unwrap().node, None);
+        tokio::time::sleep(seconds(8)).await;
+    }
+
+    let engine = harness.get::<Node>("e2");
+    (
+        crate::api::task::is_down(&engine),
+        pair::is_locked_out(&engine),
+    )
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_is_locked_out_while_it_calls_with_its_old_session() {
+    let mut harness = paired(Host::Answers, true).await;
+    let session = connect(&harness, "127.0.0.1", Some("m2")).await.session_id;
+    assert_eq!(
+        call_for(&harness, &session, seconds(100)).await,
+        (false, false)
+    );
+    assert_eq!(
+        call_for(&harness, &session, seconds(50)).await,
+        (true, true)
+    );
+
+    // Neither time nor a new leader changes the node, not even for a moment.
+    let version = harness.get::<Node>("e2").version();
+    call_for(&harness, &session, seconds(600)).await;
+    harness.step_down().await;
+    harness.lead().await;
+    tokio::time::sleep(seconds(45)).await;
+    call_for(&harness, &session, seconds(600)).await;
+    assert_eq!(harness.get::<Node>("e2").version(), version);
+
+    // The Engine is cut off for a while.
+    tokio::time::sleep(seconds(70)).await;
+    assert!(!pair::is_locked_out(&harness.get::<Node>("e2")));
+    assert_eq!(call_for(&harness, &session, seconds(1)).await, (true, true));
+
+    connect(&harness, "127.0.0.1", Some("m2")).await;
+    assert_eq!(harness.node_status("e2"), (NodeState::Ready, String::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_that_has_restarted_is_not_locked_out() {
+    for locked_for in [20, 200] {
+        let harness = paired(Host::Answers, true).await;
+        let session = connect(&harness, "127.0.0.1", Some("m2")).await.session_id;
+        call_for(&harness, &session, seconds(locked_for)).await;
+        assert_eq!(call_for(&harness, "", seconds(120)).await, (true, false));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn autolocked_engine_is_told_to_renew_with_its_own_manager() {
     let harness = paired(Host::Answers, true).await;
