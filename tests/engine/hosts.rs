@@ -341,6 +341,56 @@ mod slow {
 
     #[test]
     #[ignore = "slow: make test-slow"]
+    fn writer_on_a_locked_host_is_replaced_only_after_a_reboot() {
+        if !engine_available() {
+            return;
+        }
+        let lan = Lan::new();
+        let [first, second, mut third] = [1, 2, 3].map(|_| Machine::start(&lan, Setup::Pair));
+        first.sh("docker swarm init --autolock");
+        second.join(&first, "manager");
+        third.join(&first, "manager");
+        let set_others = |availability: &str| {
+            for host in ["host1", "host2"] {
+                first.sh(&format!(
+                    "docker node update --availability {availability} {host}"
+                ));
+            }
+        };
+        set_others("pause");
+        let writer = "--mount src=files,dst=/files --label swarmmanager.volume-affinity=none";
+        first.create_service("writer", writer);
+        first.create_service("web", "");
+        third.wait_output(CONTAINERS, "2");
+        set_others("active");
+
+        let await_replacement = |service: &str| {
+            let hosts = format!(
+                "docker service ps {service} --format '{{{{.Node}}}} {{{{.CurrentState}}}}'"
+            );
+            crate::harness::wait_for("a replacement runs", 4 * crate::harness::TIMEOUT, || {
+                let tasks = first.try_sh(&hosts)?;
+                let is_new = |task: &str| task.contains("Running") && !task.contains("host3");
+                tasks.lines().any(is_new).then_some(()).ok_or(tasks)
+            });
+        };
+        third.swarmd().stop();
+        pair::spawn(third.swarmd());
+        await_replacement("web");
+        let tasks = first.sh("docker service ps writer --format '{{.Node}} {{.DesiredState}}'");
+        assert_eq!(tasks, "host3 Running");
+        assert_contains(
+            &first.sh("docker service ps --no-trunc writer"),
+            "manager is locked",
+        );
+
+        third.reboot_at(third.host.ip);
+        await_replacement("writer");
+        assert_eq!(third.sh(CONTAINERS), "0");
+    }
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
     fn join_that_cannot_pair_leaves_no_node_behind() {
         if !engine_available() {
             return;

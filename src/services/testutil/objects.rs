@@ -8,6 +8,7 @@ use goldenscript::{Argument, ArgumentConsumer};
 use crate::api::defaults::update_config;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::STACK_LABEL;
+use crate::api::pair::MESSAGE_LOCKED_OUT;
 use crate::api::task;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::mount::{Type as MountType, VolumeOptions};
@@ -48,9 +49,14 @@ pub(crate) fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -
             "drain" => Availability::Drain,
             other => {
                 let status = node.status.get_or_insert_default();
+                if other == "locked" {
+                    MESSAGE_LOCKED_OUT.clone_into(&mut status.message);
+                } else if status.message == MESSAGE_LOCKED_OUT {
+                    status.message.clear();
+                }
                 status.state = match other {
                     "ready" => node_status::State::Ready,
-                    "down" => node_status::State::Down,
+                    "down" | "locked" => node_status::State::Down,
                     "unknown" => node_status::State::Unknown,
                     "disconnected" => node_status::State::Disconnected,
                     _ => return Err(format!("unknown node state: {other}").into()),

@@ -17,6 +17,7 @@ use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
 use super::shortage::Shortage;
 use super::source::Source;
+use super::view::ReadTx;
 use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
 use crate::storage::records::{Query, Record, RecordTable, encoding};
@@ -132,6 +133,12 @@ impl Tx {
     /// Returns a service's task counts by state, without the changes that are not yet applied.
     pub(crate) fn applied_task_counts(&self, service_id: &str) -> TaskCounts {
         self.state.summary.task_counts_of_service(service_id)
+    }
+
+    /// Returns whether any node is down, without the changes that are not yet applied.
+    pub(crate) fn has_down_node(&self) -> Result<bool, StoreError> {
+        let applied = ReadTx::new(Arc::clone(&self.state));
+        Ok(!applied.down_node_ids()?.is_empty())
     }
 
     /// Counts the matching objects.

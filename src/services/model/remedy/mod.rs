@@ -69,6 +69,13 @@ pub enum Remedy {
     ActivateNode {
         node: NodeRef,
     },
+    UnlockHost {
+        node: NodeRef,
+    },
+    /// Drain a down node, so that the tasks which it may still be running are replaced.
+    GiveUpTasks {
+        node: NodeRef,
+    },
     /// Undo the removal of a node, and start it.
     RestoreNode {
         node: NodeRef,
@@ -270,6 +277,16 @@ impl Remedy {
     pub fn text(&self, names: &NodeNames) -> String {
         let text = match self {
             Remedy::StartNode { node } => format!("start or reconnect node {}", node.name),
+            Remedy::UnlockHost { node } => format!(
+                "on node {}, start swarmd if it is stopped, and run `swarmctl unlock`",
+                node.name
+            ),
+            Remedy::GiveUpTasks { node } => format!(
+                "if the task's container on node {} has stopped, or may run twice, run `docker node \
+                 update --availability drain {}`",
+                node.name,
+                names.word(&node.id)
+            ),
             Remedy::ActivateNode { node } => {
                 format!("run `swarmctl node activate {}`", names.word(&node.id))
             }

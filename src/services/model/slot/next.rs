@@ -216,7 +216,7 @@ fn grant(source: &impl Source, slot: &Slot, input: &Input) -> Changes {
         Request::Rebalance(factory, id) => {
             for_task(id, &|old| replace::rebalance(source, slot, old, factory))
         }
-        Request::Vacate(id) => for_task(id, &|task| restart::vacate(source, task)),
+        Request::Vacate(id) => for_task(id, &|task| restart::vacate(source, slot, task)),
         Request::Room(id) => for_successor(id, &|replacement| replacement.make_room(source)),
         Request::Stranded(factory, id) => for_successor(id, &|replacement| {
             restart::stop_stranded(source, slot, &replacement, factory)

@@ -16,7 +16,8 @@
 //!   That does not extend to a task that is already stopping and writes to the same files: it serves
 //!   no requests, so the overlap would risk the data for nothing.
 //! - A predecessor on a down node does not delay a task on another node, or no replica could ever
-//!   fail over. Whether a task may leave its data behind is the scheduler's decision.
+//!   fail over. Whether a task may leave its data behind is the scheduler's decision. A writer on a
+//!   locked host does delay it, because that host is known to be running.
 //!
 //! The wait has no timeout, because a timeout could start a database beside one that still writes.
 //! It needs none either: an agent kills a container after its grace period, and a node that stops
@@ -32,7 +33,7 @@ use crate::services::model::facts::{Order, Succession, Trigger};
 use crate::services::model::rollout;
 use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::eligibility::NodeRequirements;
-use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running};
+use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running, writes_on_locked_host};
 use crate::services::model::volumes::spec::write_to_same_volume;
 use crate::services::model::wait::Cause;
 use crate::storage::{By, Source, StoreError};
@@ -55,7 +56,12 @@ pub(super) fn wait(
         .cloned()
     {
         let node = source.get::<Node>(&task.node_id)?;
-        cause = node.map(|node| Cause::Predecessor { task, node });
+        cause = node.map(|node| {
+            if writes_on_locked_host(&task, &node) {
+                return Cause::LockedHost(node);
+            }
+            Cause::Predecessor { task, node }
+        });
     }
 
     let mut watched: Vec<&Task> = awaited.iter().map(|other| &**other).collect();

@@ -14,7 +14,8 @@
 //!
 //! - The task has exited or was rejected. A job's task that has completed is left alone.
 //! - Its node is down, drained or removed. A replica whose volumes tie it to a down node stays
-//!   there, because it could run nowhere else.
+//!   there, because it could run nowhere else. A job's task that has started, and a writer on a
+//!   locked host, [stay too](lifecycle::stays_on_down_node), because they must not run twice.
 //! - Its node disconnected before accepting it, and the task could run on another node.
 //! - It was evicted, as by a constraint, or its data is on another node.
 //! - It has yet to start, and needs a secret that has been removed.
@@ -42,8 +43,8 @@
 //!
 //! Three kinds of task are never replaced: a global task whose node is no longer eligible, which
 //! [`vacate`] stops too; a task of a job's earlier run, which is removed; and a job's task whose
-//! slot another task has completed. For example, the node of `import.0` is cut off, and the job
-//! finishes there. Its replacement fails, because the rows exist already. Once the node has
+//! slot another task has completed. For example, the node of `import.0` is cut off and drained, and
+//! the job finishes there. Its replacement fails, because the rows exist already. Once the node has
 //! returned and reported the success, that failure is the last.
 //!
 //! A task that exits and is not restarted becomes the last of its slot, even if a successor was
@@ -137,6 +138,7 @@ use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_bac
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::tasks::delay;
+use crate::services::model::tasks::eligibility::NodeRequirements;
 use crate::services::model::tasks::failures::Failures;
 use crate::services::model::tasks::history::{
     RestartHistory, generation, has_exited, is_own_failure,
@@ -190,6 +192,10 @@ fn has_lost_node(service: &Service, task: &Task, node: Option<&Node>, binding: &
     let Some(node) = node else {
         return !task.node_id.is_empty();
     };
+    if lifecycle::stays_on_down_node(task, node) {
+        return false;
+    }
+
     // A global task stays on a disconnected node even if it has not been accepted.
     if task::is_global(service) {
         return task::is_down_drained_or_removed(Some(node));
@@ -206,9 +212,14 @@ fn is_revoked(source: &impl Source, slot: &Slot, task: &Task) -> Result<bool, St
         && revoked_secret(source, task.spec(), slot.service.spec())?.is_some())
 }
 
-/// Stops a global task whose node is not eligible, unless a drain gives it more time.
-pub(super) fn vacate(source: &impl Source, task: &Arc<Task>) -> Changes {
-    if drain::spares(source, task)? {
+/// Stops a global task whose node is not eligible, unless a drain gives it more time, or the node
+/// is merely down and keeps the task.
+pub(super) fn vacate(source: &impl Source, slot: &Slot, task: &Arc<Task>) -> Changes {
+    let stays = source.get::<Node>(&task.node_id)?.is_some_and(|node| {
+        lifecycle::stays_on_down_node(task, &node)
+            && !NodeRequirements::of(&slot.service).excludes(&node)
+    });
+    if stays || drain::spares(source, task)? {
         return Ok(Vec::new());
     }
     let reason = stop_reason(source, task)?;

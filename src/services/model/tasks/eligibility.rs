@@ -41,9 +41,7 @@ impl NodeRequirements {
     /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
     pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
         let fails = |filter: &Filter| !self.requirements.passes_static(*filter, node);
-        if task::is_down_drained_or_removed(Some(node))
-            || [Filter::Constraint, Filter::Executor].iter().any(fails)
-        {
+        if task::is_down_drained_or_removed(Some(node)) || self.excludes(node) {
             return Eligibility::Ineligible;
         }
         if node.spec().availability != Availability::Active as i32 {
@@ -51,6 +49,12 @@ impl NodeRequirements {
         }
         let lacking = [Filter::Platform, Filter::Plugin].into_iter().find(fails);
         lacking.map_or(Eligibility::Eligible, Eligibility::Unsupported)
+    }
+
+    /// Returns true if the spec rules the node out, whatever the node's state and availability.
+    pub(crate) fn excludes(&self, node: &Node) -> bool {
+        let passes = |filter| self.requirements.passes_static(filter, node);
+        !passes(Filter::Constraint) || !passes(Filter::Executor)
     }
 
     /// Returns true if the service may create a task on the node. Jobs require a ready node,

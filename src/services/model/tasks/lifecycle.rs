@@ -11,11 +11,11 @@ use super::failures::inherit_one_shot;
 use crate::api::ids::new_id;
 use crate::api::task::{
     ASSIGNED, COMPLETE, NEW, READY, RUNNING, SHUTDOWN, has_stopped, is_completed_job_task,
-    is_disconnected, is_down, is_down_drained_or_removed, is_global, is_job, is_runnable,
-    is_terminal, observed_state,
+    is_disconnected, is_down, is_down_drained_or_removed, is_drained, is_global, is_job,
+    is_runnable, is_terminal, observed_state, writes_to_mount,
 };
-use crate::api::time;
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
+use crate::api::{pair, time};
 use crate::services::model::facts::{
     StopKind, TaskFacts, record_run, was_evicted, was_interrupted,
 };
@@ -223,12 +223,44 @@ pub(crate) fn is_late_result(task: &Task) -> bool {
 }
 
 /// Returns true if the task is running, or may have started without the manager knowing yet. A task
-/// that was told to stop does not count if its node is down or removed (`None`).
+/// that was told to stop does not count if its node is down or removed (`None`), unless it
+/// [writes on a locked host](writes_on_locked_host).
 pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
     if is_runnable(task) {
         return task.desired_state > READY && !is_terminal(task);
     }
-    !has_stopped(task) && node.is_some_and(|node| !is_down(node))
+    !has_stopped(task)
+        && node.is_some_and(|node| !is_down(node) || writes_on_locked_host(task, node))
+}
+
+/// Returns true if a task keeps its slot although its node is down, because a replacement would run
+/// beside it. A drain of the node is the operator's order to replace the task all the same.
+pub(crate) fn stays_on_down_node(task: &Task, node: &Node) -> bool {
+    is_started_job_on_down_node(task, node)
+        || (task.desired_state > READY && writes_on_locked_host(task, node))
+}
+
+/// Returns true if a job's task was told to start, and its node has accepted it and then gone down.
+///
+/// The node may only be cut off. It then finishes the task, or even begins it after a long pull, so
+/// a replacement would send the same invoices again. An Engine that has joined again as a new node
+/// has lost its containers.
+pub(crate) fn is_started_job_on_down_node(task: &Task, node: &Node) -> bool {
+    task.desired_state == COMPLETE
+        && observed_state(task) > ASSIGNED
+        && !is_terminal(task)
+        && is_down(node)
+        && !is_drained(node)
+        && !pair::is_retired(node)
+}
+
+/// Returns true if a task may be writing to a mount on an Engine that is
+/// [locked out](pair::is_locked_out), and not drained.
+///
+/// Other down nodes may be dead, and shared storage exists so that their tasks can fail over. This
+/// node is known to be alive, so a second writer would be certain.
+pub(crate) fn writes_on_locked_host(task: &Task, node: &Node) -> bool {
+    pair::is_locked_out(node) && !is_drained(node) && writes_to_mount(task) && !has_stopped(task)
 }
 
 /// Returns true if the task's node is down, drained or removed, or if the node disconnected before

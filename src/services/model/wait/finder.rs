@@ -25,6 +25,7 @@ use crate::services::model::remedy::{NodeRef, Quoted, Remedy, Report, Retry, Tas
 use crate::services::model::rollout::dependencies::{Readiness, State};
 use crate::services::model::slot::{self, Input, Replacement, Request, Slot, Step};
 use crate::services::model::tasks::failures::{self, Failures};
+use crate::services::model::tasks::lifecycle;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::diagnosis::{self, Outage};
 use crate::services::model::volumes::homes::Homes;
@@ -470,6 +471,16 @@ impl<'a> Waits<'a> {
         task: &Task,
         node: Arc<Node>,
     ) -> Result<Found, StoreError> {
+        if lifecycle::stays_on_down_node(task, &node) {
+            let cause = if pair::is_locked_out(&node) {
+                Cause::LockedHost(node)
+            } else {
+                Cause::JobOnDownNode(node)
+            };
+            let remedies = remedies(&cause, service, task);
+            return Ok((cause, remedies));
+        }
+
         if task::is_down(&node)
             && let Some(found) = self.for_data(service, &self.decide(task)?)?
         {
@@ -522,7 +533,9 @@ impl<'a> Waits<'a> {
 fn waiting_since(task: &Task, cause: &Cause) -> Option<Timestamp> {
     let since = match cause {
         Cause::Predecessor { task, .. } => task.meta().updated_at,
-        Cause::LostNode(Some(node)) => node.meta().updated_at,
+        Cause::LostNode(Some(node)) | Cause::JobOnDownNode(node) | Cause::LockedHost(node) => {
+            node.meta().updated_at
+        }
         // A task may have been ready long before it was told to start.
         Cause::Agent(_) if task::observed_state(task) == READY => task.meta().updated_at,
         Cause::Acceptance(_) | Cause::Agent(_) => task::status_time(task),
@@ -551,6 +564,16 @@ fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
             let node = NodeRef::from(&**node);
             let start = Remedy::StartNode { node: node.clone() };
             vec![start, Remedy::RemoveNode { node }]
+        }
+        Cause::JobOnDownNode(node) => {
+            let node = NodeRef::from(&**node);
+            let start = Remedy::StartNode { node: node.clone() };
+            vec![start, Remedy::GiveUpTasks { node }]
+        }
+        Cause::LockedHost(node) => {
+            let node = NodeRef::from(&**node);
+            let unlock = Remedy::UnlockHost { node: node.clone() };
+            vec![unlock, Remedy::GiveUpTasks { node }]
         }
         Cause::AwaitedVolume(volume) => {
             Vec::from(TaskRemedy::for_awaited_volume(volume).map(Remedy::Task))

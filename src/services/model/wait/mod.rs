@@ -152,6 +152,10 @@ pub(crate) enum Cause {
     Acceptance(Arc<Node>),
     /// The node is pulling the image, mounting volumes or waiting for the health check.
     Agent(Arc<Node>),
+    /// The task belongs to a job, and had started on this node before the node went down.
+    JobOnDownNode(Arc<Node>),
+    /// The task, or its predecessor, writes to a mount on this node, whose manager is locked.
+    LockedHost(Arc<Node>),
     /// The task's node is unreachable or down, or was removed (`None`).
     LostNode(Option<Arc<Node>>),
 }
@@ -233,6 +237,7 @@ impl Wait {
             | Cause::Home(_, HomeFault::Constraints)
             | Cause::AwaitedVolume(_)
             | Cause::SilentHome(_)
+            | Cause::LockedHost(_)
             | Cause::ClusterVolume {
                 is_on_down_node: true,
                 ..
@@ -262,7 +267,7 @@ impl Wait {
             Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => {
                 (!self.avoids_outage).then_some(STEP_MAX)?
             }
-            Cause::Acceptance(_) => RESPONSE_MAX,
+            Cause::Acceptance(_) | Cause::JobOnDownNode(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
                 let check = self.task.spec().container().healthcheck.as_ref();
                 STEP_MAX + extra(check.and_then(|check| check.start_period))
@@ -374,7 +379,9 @@ impl Wait {
 
         if matches!(self.cause, Cause::ReleaseCommand | Cause::EarlierCommand) {
             self.to_string()
-        } else if self.is_for_data() {
+        } else if self.is_for_data()
+            || matches!(self.cause, Cause::JobOnDownNode(_) | Cause::LockedHost(_))
+        {
             format!("{subject} {self}")
         } else if self.pending_reason().is_some() {
             format!("{subject} is pending: {self}")
@@ -514,6 +521,17 @@ impl fmt::Display for Wait {
                 let state = status.state().as_str_name().to_lowercase();
                 write!(f, "{state} on node {}{step}", name(node))
             }
+            Cause::JobOnDownNode(node) => write!(
+                f,
+                "waits for node {}, which is down and may still be running it",
+                name(node)
+            ),
+            Cause::LockedHost(node) => write!(
+                f,
+                "waits for node {}, whose manager is locked; the replica's container there still \
+                 writes to its mounts",
+                name(node)
+            ),
             Cause::LostNode(Some(node)) => write!(
                 f,
                 "node {} is {}: the task's state is unknown",

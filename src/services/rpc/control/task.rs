@@ -25,6 +25,7 @@ use crate::services::model::rollout::dependencies::{Readiness, may_have_dependen
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::slot::{self, StopCause, stop_task};
+use crate::services::model::tasks::lifecycle::stays_on_down_node;
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
@@ -208,7 +209,8 @@ impl<'a> Presenter<'a> {
     /// `running`. We differ in two ways, and the Docker API shows neither:
     ///
     /// - We keep a stateful task, so that a lost link restarts no database. It is shown as shut
-    ///   down until its node is back.
+    ///   down until its node is back. A job's task is not, since Docker keeps it too; nor is a writer
+    ///   on a locked host, which still serves.
     /// - We do not start a replacement before it has a node, since that could be the node on which
     ///   the old container still runs. It is shown as started, or a pinned service would seem to
     ///   have no task at all.
@@ -216,7 +218,10 @@ impl<'a> Presenter<'a> {
         let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
         let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
         if is_down && is_runnable(task) && !is_finished_job {
-            return Ok(SHUTDOWN);
+            let node = self.tx.get::<Node>(&task.node_id)?;
+            if !node.is_some_and(|node| stays_on_down_node(task, &node)) {
+                return Ok(SHUTDOWN);
+            }
         }
 
         let mut input = slot::Input::new(self.now, slot::Request::Continue);

@@ -81,6 +81,7 @@ pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String
         }
         [.., last @ Remedy::ReleaseVolumes { node, .. }] if is_destroyed(sim, &node.id) => last,
         [_, removal @ Remedy::RemoveNode { node }, ..] if is_destroyed(sim, &node.id) => removal,
+        [_, drain @ Remedy::GiveUpTasks { node }] if is_destroyed(sim, &node.id) => drain,
         [first, ..] => first,
     };
     sim.log(remedy);
@@ -122,6 +123,11 @@ async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
         Remedy::ActivateNode { node } => {
             operator
                 .update_node(&node.id, |spec| spec.set_availability(Availability::Active))
+                .await?;
+        }
+        Remedy::GiveUpTasks { node } => {
+            operator
+                .update_node(&node.id, |spec| spec.set_availability(Availability::Drain))
                 .await?;
         }
         Remedy::ReplaceNode {

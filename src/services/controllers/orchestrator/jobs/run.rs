@@ -9,7 +9,9 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::tasks::eligibility::{Eligibility, NodeRequirements};
 use crate::services::model::tasks::failures;
-use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running};
+use crate::services::model::tasks::lifecycle::{
+    SlotKey, is_started_job_on_down_node, may_be_running,
+};
 use crate::services::model::workload::{Workload, is_stale_iteration};
 use crate::storage::{By, Source, StoreError};
 
@@ -33,7 +35,6 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     let workload = Workload::of(job);
 
     // Try the task counters first. This is polled every second, and a long run has many tasks.
-    let is_active = |desired: i32, state: i32| desired <= COMPLETE && state != COMPLETE;
     let is_on_node = |state: i32| (ASSIGNED..=RUNNING).contains(&state);
     let counts = source.task_counts(&job.id);
     if counts.sum(|desired, state| is_active(desired, state) && state >= ASSIGNED) > 0 {
@@ -65,7 +66,7 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     if !workload.goal.has_tasks() {
         return Ok(RunStatus::Idle);
     }
-    if !all_slots_have_results(source, job, &slots)? {
+    if !needs_no_new_task(source, job, &slots)? {
         return Ok(RunStatus::Running);
     }
     Ok(RunStatus::Ended {
@@ -73,28 +74,71 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
     })
 }
 
-/// Returns true if every slot that the run needs has completed or failed.
-fn all_slots_have_results(
+/// Returns a task on a down node, if only such tasks keep the job's run from going on: all other
+/// slots have a result, or wait because these tasks use up the job's concurrency.
+pub(super) fn blocking_task(
+    source: &impl Source,
+    job: &Service,
+) -> Result<Option<Arc<Task>>, StoreError> {
+    let mut blocking = Vec::new();
+    let mut slots = SlotResults::new();
+    let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
+    tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
+    for task in &tasks {
+        let node = source.get::<Node>(&task.node_id)?;
+        let node = node.as_deref();
+        if node.is_some_and(|node| is_started_job_on_down_node(task, node)) {
+            blocking.push(task);
+        } else if is_active(task.desired_state, task::observed_state(task))
+            || may_be_running(task, node)
+        {
+            return Ok(None);
+        }
+
+        if !is_stale_iteration(task, job) {
+            let key = SlotKey::of(task, job);
+            slots.insert((key.slot, key.node_id), task);
+        }
+    }
+
+    let is_saturated = matches!(Workload::of(job).mode,
+        Some(Mode::ReplicatedJob(mode)) if blocking.len() as u64 >= mode.max_concurrent);
+    if !is_saturated && !needs_no_new_task(source, job, &slots)? {
+        return Ok(None);
+    }
+    Ok(blocking.first().map(|task| Arc::clone(task)))
+}
+
+/// Returns true if a task with these states has neither completed nor been told to stop.
+fn is_active(desired: i32, state: i32) -> bool {
+    desired <= COMPLETE && state != COMPLETE
+}
+
+/// Returns true if every slot of the run has completed or failed, or still has its task.
+fn needs_no_new_task(
     source: &impl Source,
     job: &Service,
     slots: &SlotResults,
 ) -> Result<bool, StoreError> {
     // The orchestrator fills a slot again if its task was stopped without completing or failing.
-    let has_result = |slot: u64, node_id: &str| {
+    let is_filled = |slot: u64, node_id: &str| {
         let last = slots.get(&(slot, node_id.to_owned()));
-        last.is_some_and(|task| matches!(task::observed_state(task), COMPLETE | FAILED..))
+        last.is_some_and(|task| {
+            task::is_runnable(task) || matches!(task::observed_state(task), COMPLETE | FAILED..)
+        })
     };
 
     if let Some(Mode::ReplicatedJob(mode)) = Workload::of(job).mode {
-        return Ok(mode.max_concurrent == 0
-            || (0..mode.total_completions).all(|slot| has_result(slot, "")));
+        return Ok(
+            mode.max_concurrent == 0 || (0..mode.total_completions).all(|slot| is_filled(slot, ""))
+        );
     }
 
     // A global job needs a result from each eligible node, including the nodes that have yet to
     // register with a new leader.
     let requirements = NodeRequirements::of(job);
     Ok(source.find::<Node>(By::All)?.iter().all(|node| {
-        requirements.eligibility(node) != Eligibility::Eligible || has_result(0, &node.id)
+        requirements.eligibility(node) != Eligibility::Eligible || is_filled(0, &node.id)
     }))
 }
 

@@ -16,6 +16,10 @@
 //! A run that exceeds its deadline ends at once, and the orchestrators then stop its tasks. A job
 //! with a deadline but no schedule is treated like one whose schedule is `never`.
 //!
+//! A task on a down node keeps its slot, since it may still be running. If only such tasks hold up a
+//! run when the next one is due, the run ends as failed, so that one dead node does not end a nightly
+//! backup for good. That is the only case in which two runs of a schedule may overlap.
+//!
 //! The same loop drives the jobs of [`release`] commands.
 
 use std::collections::HashMap;
@@ -26,8 +30,9 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::release;
-use super::run::{RunStatus, run_status};
+use super::run::{RunStatus, blocking_task, run_status};
 use crate::api::admin::ScheduleState;
+use crate::api::naming::short_task_name;
 use crate::api::release::is_owned;
 use crate::api::types::Service;
 use crate::api::{task, time};
@@ -209,12 +214,17 @@ fn examine(
         state.served = state.served.max(now.seconds);
     }
 
-    let is_busy = end_run_if_over(tx, &mut service, &mut state, now)?;
+    let mut is_busy = end_run_if_over(tx, &mut service, &mut state, now)?;
 
     // The API validates schedules, so parsing fails only if a Docker manager stored the spec, or if
     // this host lacks the time zone.
     let next_time = match Schedule::parse(text) {
-        Ok(schedule) => start_due_run(&schedule, &mut service, &mut state, is_busy, now.seconds),
+        Ok(schedule) => {
+            if is_busy && due_time(&schedule, &state, now.seconds).is_some() {
+                is_busy = !end_run_if_blocked(tx, &mut service, &mut state, now)?;
+            }
+            start_due_run(&schedule, &mut service, &mut state, is_busy, now.seconds)
+        }
         Err(error) => {
             state.failure = error.to_string();
             None
@@ -262,6 +272,33 @@ fn end_run_if_over(
         end_run(job, state, failure, now);
     }
     Ok(true)
+}
+
+/// Ends the job's run if it waits only for tasks on down nodes, and returns true if it has done so.
+/// The orchestrators remove those tasks when the next run begins.
+fn end_run_if_blocked(
+    tx: &Tx,
+    job: &mut Service,
+    state: &mut ScheduleState,
+    now: Timestamp,
+) -> Result<bool, StoreError> {
+    // This is polled every second while a run is late, so read its tasks only if a node is down.
+    if !tx.has_down_node()? {
+        return Ok(false);
+    }
+    let Some(task) = blocking_task(tx, job)? else {
+        return Ok(false);
+    };
+
+    let name = short_task_name(&task);
+    let failure = format!("{name} was given up for the next run, because its node is down");
+    end_run(job, state, failure, now);
+    Ok(true)
+}
+
+/// Returns the latest scheduled time that has had no run, unless it is too far overdue.
+fn due_time(schedule: &Schedule, state: &ScheduleState, now: i64) -> Option<i64> {
+    schedule.last_in(state.served.max(now - LATE_SECS_MAX), now)
 }
 
 /// Continues a job's schedule from the present if its last run is dated in the future, as after the
@@ -314,7 +351,7 @@ fn start_due_run(
 ) -> Option<i64> {
     let first = schedule.next_after(state.served)?;
 
-    match schedule.last_in(state.served.max(now - LATE_SECS_MAX), now) {
+    match due_time(schedule, state, now) {
         Some(time) if !is_busy => {
             info!(
                 service = service.id,

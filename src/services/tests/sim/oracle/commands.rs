@@ -152,11 +152,11 @@ impl Revision {
         }
 
         // A command that has succeeded runs again only if the managers could not know that. An
-        // attempt on a lost node may start late, after its replacement has succeeded.
+        // attempt that was given up may start late, after its replacement has succeeded.
         for earlier in &self.attempts {
             if process_of(hosts, earlier).has_succeeded
                 && !is_result_lost(earlier, facts)
-                && !has_lost_node(task, facts)
+                && !is_given_up(task, facts)
             {
                 let detail = format!("{} repeats {}", task_name(task), task_name(earlier));
                 trace.violate(Rule::MigratesOnce, detail);
@@ -179,7 +179,15 @@ fn has_lost_node(task: &Task, facts: &Facts) -> bool {
     facts.was_lost(&task.node_id, facts.created(task))
 }
 
-/// Returns true if the managers could not learn of an attempt's success in time: they gave up or
+/// Returns true if the managers no longer wait for an attempt on a lost node. The loss alone is not
+/// enough: they must have stopped the attempt, which [`super::jobs::judge_stop`] judges.
+fn is_given_up(attempt: &Task, facts: &Facts) -> bool {
+    let stored = facts.tasks.get(&attempt.id);
+    has_lost_node(attempt, facts)
+        && (stored.is_none_or(|it| !is_wanted(it)) || facts.orphaned.contains(&attempt.id))
+}
+
+/// Returns true if the managers could not learn of an attempt's success in time: they removed or
 /// drained its node, its host rebooted before it had reported, or its deadline passed.
 fn is_result_lost(attempt: &Task, facts: &Facts) -> bool {
     let stored = facts.slot_of(attempt).iter().find(|it| it.id == attempt.id);
@@ -190,12 +198,12 @@ fn is_result_lost(attempt: &Task, facts: &Facts) -> bool {
         // The command may succeed before the stop reaches its host.
         Some(("deadline" | "node-drained", _)) => true,
         Some(("node-down" | "node-removed", _)) => has_lost_node(stored, facts),
-        _ => !is_reported && (was_interrupted(stored) || has_lost_node(stored, facts)),
+        _ => !is_reported && (was_interrupted(stored) || is_given_up(stored, facts)),
     }
 }
 
-/// Checks that no other command of the stack runs on a node that the managers still count on. If
-/// `task` itself was on a lost node, it may start late, after the managers have passed its turn on.
+/// Checks that no other command of the stack runs, unless the managers have given it up. If `task`
+/// itself was given up, it may start late, after the managers have passed its turn on.
 fn judge_turn(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
     let stack = |it: &Task| it.service_annotations().labels.get(STACK_LABEL).cloned();
     for other in live_containers(hosts).map(|it| &*it.task) {
@@ -203,8 +211,8 @@ fn judge_turn(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut Trace) {
             || (is_attempt(other) && stack(task).is_some() && stack(other) == stack(task));
         if other.id != task.id
             && is_rival
-            && !has_lost_node(other, facts)
-            && !has_lost_node(task, facts)
+            && !is_given_up(other, facts)
+            && !is_given_up(task, facts)
         {
             let detail = format!("{} started beside {}", task_name(task), task_name(other));
             trace.violate(Rule::MigratesAlone, detail);

@@ -8,13 +8,15 @@ use super::super::host::task_name;
 use super::super::{Hosts, Rule, Trace, live_containers};
 use super::backlog::{Backlog, PROMPTLY};
 use super::facts::{
-    Facts, Revision, has_ended, has_platform, is_active, is_open, is_wanted, meets_constraints,
+    COMMIT_TIME_MAX, Facts, Revision, has_ended, has_platform, is_active, is_open, is_wanted,
+    meets_constraints,
 };
 use super::slots::is_served;
 use crate::api::labels::{self, RUN_DEADLINE_LABEL, SCHEDULE_LABEL};
 use crate::api::release::is_owned;
 use crate::api::task::is_job;
 use crate::api::time;
+use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Service, Task, TaskState};
@@ -59,7 +61,11 @@ pub(super) fn judge_run(old: &Service, job: &Service, facts: &Facts, trace: &mut
         );
     }
 
-    if facts.tasks_of(job).any(is_in_progress) {
+    // The next run gives up the tasks of down nodes.
+    if facts
+        .tasks_of(job)
+        .any(|it| is_in_progress(it) && !facts.was_lost(&it.node_id, facts.created(it)))
+    {
         trace.violate(
             Rule::RunsWhenAsked,
             format!("{name} runs again during a run"),
@@ -101,8 +107,23 @@ pub(super) fn judge_creation(task: &Task, facts: &Facts, trace: &mut Trace) {
     }
 }
 
-/// Checks that a task is told to stop neither after its success nor before the run's deadline.
-pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
+/// Returns true if a task was told to start, and its node has reported that it has the task.
+pub(super) fn has_started(task: &Task) -> bool {
+    task.desired_state() == TaskState::Complete && task.status().state() > TaskState::Assigned
+}
+
+/// Returns true if the task's node is drained or removed, or has only just changed.
+fn may_be_drained(task: &Task, facts: &Facts) -> bool {
+    facts.nodes.get(&task.node_id).is_none_or(|node| {
+        node.spec().availability() == Availability::Drain
+            || (node.status().state() != State::Down
+                && facts.node_changed_at[&node.id].elapsed() < COMMIT_TIME_MAX)
+    })
+}
+
+/// Checks that a task is told to stop neither after its success, nor before the run's deadline, nor
+/// merely because its node is down.
+pub(super) fn judge_stop(old: &Task, task: &Task, facts: &Facts, trace: &mut Trace) {
     let Some(job) = facts.service_of(task) else {
         return;
     };
@@ -112,6 +133,7 @@ pub(super) fn judge_stop(task: &Task, facts: &Facts, trace: &mut Trace) {
         Some(("deadline", _)) => deadline.is_none_or(|it| age < it.as_secs() as i64),
         Some(("ended", _)) => has_completed(task),
         Some(("next-iteration", _)) => true,
+        Some(("node-down", _)) => has_started(old) && !may_be_drained(task, facts),
         _ => false,
     };
 

@@ -176,7 +176,7 @@ impl Oracle {
         if is_wanted(old) && !is_wanted(task) {
             fallbacks::judge_stop(task, facts, trace);
             if task.job_iteration.is_some() {
-                jobs::judge_stop(task, facts, trace);
+                jobs::judge_stop(old, task, facts, trace);
             } else if is_serving(old) {
                 budgets::judge_stop(task, facts, hosts, trace);
                 slots::judge_stop(task, facts, trace);

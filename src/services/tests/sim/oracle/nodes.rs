@@ -59,12 +59,14 @@ pub(super) fn judge_change(old: &Task, task: &Task, facts: &Facts, trace: &mut T
         );
     }
 
-    // A task is orphaned only if its node was removed, or has been down for long.
+    // A task is orphaned only if its node was removed, or has been down for long. The latter does not
+    // apply to a job's task that keeps its slot.
     let is_long_ago = |at: &Instant| at.elapsed() + COMMIT_TIME_MAX >= ORPHAN_TASKS_AFTER;
     if state == TaskState::Orphaned
         && before != state
         && facts.removed.get(&task.node_id) < Some(&facts.created(task))
-        && !facts.down_since.get(&task.node_id).is_some_and(is_long_ago)
+        && (task.desired_state() == TaskState::Complete
+            || !facts.down_since.get(&task.node_id).is_some_and(is_long_ago))
     {
         trace.violate(
             Rule::DownWhenSilent,
@@ -154,10 +156,11 @@ pub(super) fn survey(facts: &Facts, hosts: &Hosts, backlog: &mut Backlog) {
         } else if state == State::Down {
             // The tasks of a node that stays down must be orphaned. The leader never orphans a task
             // that writes to a mount, because its successor must wait for its real end. This check
-            // leaves out every task with a mount, whether writable or not.
+            // leaves out every task with a mount, whether writable or not. Nor does the leader orphan
+            // a job's task that keeps its slot.
             for task in facts
                 .active_on(id)
-                .filter(|it| it.spec().container().mounts.is_empty())
+                .filter(|it| it.spec().container().mounts.is_empty() && it.job_iteration.is_none())
             {
                 let text = describe(&format!("keeps {}", task_name(task)));
                 backlog.add(

@@ -355,6 +355,12 @@ fn reason_to_leave(task: &Task, facts: &Facts) -> Option<(Duration, &'static str
         return Some((delay, "its service or node is removed"));
     };
 
+    // A job's task that has started may still be running on a down node, so only a drain moves it.
+    if facts.is_lost(&node.id) && super::jobs::has_started(task) {
+        let is_drained = node.spec().availability() == Availability::Drain;
+        return is_drained.then_some((delay, "its node is down and drained"));
+    }
+
     // A task stays on a down node that has its data, because it could run nowhere else. For a task
     // with a cluster volume, this check is more tolerant than the managers. They do replace that
     // task, although its replacement must wait until the down node gives up the volume. The script
