@@ -141,8 +141,33 @@ pub(super) fn message(host: &str, time: i64, events: &[Event]) -> String {
         entries.push(entry);
     }
 
+    let text = disarm_markup(&text);
     let document: Value = json!({ "text": text, "manager": host, "time": time, "events": entries });
     format!("{document}\n")
+}
+
+/// Replaces the characters with which a text could mention people or disguise a link in a chat.
+///
+/// A finding may quote a spec, so a client that may only deploy one stack could otherwise alert the
+/// whole channel with a link of its own. Each chat has its own escapes, and a mail has none, so the
+/// replacements are characters that look alike.
+fn disarm_markup(text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    for (index, character) in text.char_indices() {
+        let rest = &text[index + character.len_utf8()..];
+        plain.push(match character {
+            // Slack's `<!channel>` and `<URL|label>`, and HTML.
+            '<' => '‹',
+            // `@everyone` and `@name`, but not the digest of an image.
+            '@' if !rest.starts_with("sha256:") => '＠',
+            // Markdown's `[label](URL)`.
+            ']' if rest.starts_with('(') => '］',
+            // Markdown decodes an entity such as `&#64;` before it looks for mentions.
+            '&' if rest.starts_with(|next: char| next == '#' || next.is_alphabetic()) => '＆',
+            other => other,
+        });
+    }
+    plain
 }
 
 /// Shortens a text. It is cut before a command, because a part of one may do something else.

@@ -274,6 +274,30 @@ fn quoted_text_cannot_add_a_line_to_a_message() {
     assert_eq!(message["events"][0]["message"], line);
 }
 
+#[test]
+fn quoted_text_cannot_mention_people_or_disguise_a_link() {
+    let digest = "web:1@sha256:01 && [a] (b) -> c";
+    for (quoted, expected) in [
+        ("<!channel> <@U1>", "‹!channel> ‹＠U1>"),
+        ("<https://a.example|fix>", "‹https://a.example|fix>"),
+        ("@everyone x@here", "＠everyone x＠here"),
+        ("![fix](https://a.example)", "![fix］(https://a.example)"),
+        ("&#64;all &commat;all", "＆#64;all ＆commat;all"),
+        (digest, digest),
+    ] {
+        let finding = Finding {
+            message: quoted.into(),
+            fix: quoted.into(),
+            ..Default::default()
+        };
+        let message = event::message(quoted, 0, &[event::Event::Appeared(finding)]);
+        let message: Value = serde_json::from_str(&message).unwrap();
+        let text = message["text"].as_str().unwrap();
+        assert_eq!(text.matches(expected).count(), 3, "{text}");
+        assert_eq!(message["events"][0]["fix"], quoted);
+    }
+}
+
 /// A receiver that hangs until it is switched on. It rejects the message `bad`.
 #[derive(Default)]
 struct Switched {
