@@ -31,7 +31,7 @@ use super::recovery::Preview;
 use super::recovery::stored_fence::StoredFence;
 use super::restore::begin_restore;
 use super::verify::{self, verifier};
-use crate::api::admin::LogEnd;
+use crate::api::admin::{Actor, LogEnd};
 use crate::api::pair;
 use crate::api::types::Node;
 use crate::api::types::RaftMember;
@@ -45,6 +45,7 @@ use crate::raft::membership::start_mode::{
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
+use crate::services::model::history::{self, ClusterEvent};
 use crate::services::model::restore;
 use crate::services::rpc::dispatcher::ColdStart;
 use crate::services::server::InterimServer;
@@ -271,14 +272,35 @@ async fn finish(
     startup: &Startup,
     started: &StartedMember,
 ) -> Result<(), ManagerError> {
-    if matches!(startup.mode, StartMode::Force { .. }) {
+    let is_forced = matches!(startup.mode, StartMode::Force { .. });
+    if is_forced {
         await_leadership(&started.member).await?;
     }
 
     if let Some(pending) = PendingPause::read(&config.state_dir)? {
         commit_pending_pause(config, &started.member, &started.store, pending).await?;
     }
+
+    if is_forced {
+        record_recovery(config, &started.store).await;
+    }
     Ok(())
+}
+
+/// Adds a forced recovery to the history, with this host as its actor. A failure, as on a full disk,
+/// is only logged, because the cluster needs its manager more than it needs the record.
+async fn record_recovery(config: &ManagerConfig, store: &Store) {
+    let actor = Actor {
+        node_id: config.security.current().node_id().to_owned(),
+        ..Actor::default()
+    };
+    let write =
+        store.update(|tx| history::record_event(tx, ClusterEvent::ForcedRecovery, Some(actor)));
+    match tokio::time::timeout(LEADER_TIMEOUT, write).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "cannot record the forced recovery"),
+        Err(error) => tracing::warn!(%error, "cannot record the forced recovery"),
+    }
 }
 
 /// Turns a refusal to start into the error for the operator, with its remedy if there is one.

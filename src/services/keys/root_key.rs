@@ -16,12 +16,14 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
-use crate::api::admin::{ProtectRootKeyRequest, RootKeyReencryption, RootKeyState};
+use crate::api::admin::{Actor, ProtectRootKeyRequest, RootKeyReencryption, RootKeyState};
 use crate::api::types::{Cluster, ClusterSpec, Node, NodeRole, RootCa};
+use crate::identity::auth::actor;
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::update_keeping_spec;
+use crate::services::model::history::{self, ClusterEvent};
 use crate::services::server::store_status;
 use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
 
@@ -69,6 +71,11 @@ impl RootKeyService {
     /// Re-encrypts the key with this manager's passphrase, or decrypts it if only a previous
     /// passphrase is set. Returns whether the stored key changed. Must run on the leader.
     pub(crate) async fn protect(&self) -> Result<bool, RootKeyError> {
+        self.protect_for(None).await
+    }
+
+    /// Does [`RootKeyService::protect`], and names `actor` in the history if the key changes.
+    async fn protect_for(&self, actor: Option<Actor>) -> Result<bool, RootKeyError> {
         let passphrases = self.security.ca_passphrases().clone();
         if let Err(error) = passphrases.reload() {
             tracing::warn!(%error, "failed to reload passphrases; using the cached ones");
@@ -80,7 +87,7 @@ impl RootKeyService {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let changed = self
             .store
-            .update(move |tx| reencrypt_keys(tx, &cluster_id, &passphrases))
+            .update(move |tx| reencrypt_keys(tx, &cluster_id, &passphrases, actor))
             .await?;
         if changed {
             let protection = self.state().protection;
@@ -130,7 +137,8 @@ impl RootKey for RootKeyService {
         let caller = Caller::of(&request)?;
         tracing::info!(by = caller.node_id, "root CA KEK rotation requested");
 
-        let changed = RootKeyService::protect(self)
+        let changed = self
+            .protect_for(Some(actor::of(&request)?))
             .await
             .map_err(|error| match error {
                 RootKeyError::Store(error) => store_status(error),
@@ -149,6 +157,7 @@ fn reencrypt_keys(
     tx: &mut Tx,
     cluster_id: &str,
     passphrases: &CaPassphrases,
+    actor: Option<Actor>,
 ) -> Result<bool, RootKeyError> {
     let key_error = |source| RootKeyError::Key {
         cluster_id: cluster_id.to_owned(),
@@ -190,6 +199,8 @@ fn reencrypt_keys(
     {
         return Err(RootKeyError::Engine(node_id));
     }
+
+    history::record_event(tx, ClusterEvent::KekRotation, actor)?;
 
     // The record tells every manager to erase the key's previous form from its log and database.
     update_keeping_spec(tx, cluster)?;

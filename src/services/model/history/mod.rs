@@ -29,7 +29,9 @@ use crate::identity::pki::cert::sha256;
 use crate::storage::{AnyObject, ReadTx, Source, StoreError};
 use row::Part;
 
-pub(crate) use record::{SpecPart, append, changed_parts, record, record_rollback, retain};
+pub(crate) use record::{
+    ClusterEvent, SpecPart, append, changed_parts, record, record_event, record_rollback, retain,
+};
 pub use row::{Row, Verb};
 pub(crate) use settings::{Settings, is_confidential};
 

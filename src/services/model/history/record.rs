@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::row::{Part, Verb};
 use super::{PURGES, id_prefix, references, stack_of};
 use super::{Settings, is_confidential};
-use crate::api::admin::{HistoryRecord, LocalVolume, StoredJoinToken};
+use crate::api::admin::{Actor, HistoryRecord, LocalVolume, StoredJoinToken};
 use crate::api::change::{ChangeKind, has_same_mounts, revision};
 use crate::api::labels::STOPPED_LABEL;
 use crate::api::naming::node_display_name;
@@ -160,6 +160,36 @@ pub(crate) fn record_rollback(
         after: Some(AnyObject::Service(after)),
     };
     record_edit(tx, &HistoryRecord::default(), &edit)
+}
+
+/// An operation on the whole cluster that leaves the cluster's spec unchanged.
+#[derive(Debug, Clone, Copy, strum_macros::Display)]
+pub(crate) enum ClusterEvent {
+    #[strum(to_string = "KEK rotation")]
+    KekRotation,
+    #[strum(to_string = "forced recovery")]
+    ForcedRecovery,
+}
+
+/// Records an event as an update of the cluster, like a new join token.
+pub(crate) fn record_event(
+    tx: &mut Tx,
+    event: ClusterEvent,
+    actor: Option<Actor>,
+) -> Result<(), StoreError> {
+    let Some(cluster) = tx.find::<Cluster>(By::All)?.pop() else {
+        return Ok(());
+    };
+
+    let cluster = AnyObject::Cluster(cluster);
+    let record = HistoryRecord {
+        verb: Verb::Update.to_string(),
+        actor,
+        summary: event.to_string(),
+        ..describe(&cluster, |id| tx.get(id))?
+    };
+    record_existing(tx, &record.kind, &record.name, &cluster)?;
+    append(tx, record)
 }
 
 /// Keeps the data of a secret or config that the transaction deletes, or the registry credentials
