@@ -11,6 +11,11 @@ pub(crate) const ID_LEN: usize = 25;
 /// be ambiguous by chance.
 pub const ID_PREFIX_LEN_MIN: usize = 4;
 
+/// Returns whether `reference` is a long enough prefix of `id` to name its object.
+pub fn has_id_prefix(id: &str, reference: &str) -> bool {
+    reference.len() >= ID_PREFIX_LEN_MIN && id.starts_with(reference)
+}
+
 /// Random bytes that go into one ID.
 const RANDOM_BYTES: usize = 17;
 

@@ -8,6 +8,8 @@
 
 use std::net::SocketAddr;
 
+use super::ids::has_id_prefix;
+use super::naming::{lower, node_name};
 use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 
 /// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
@@ -93,6 +95,15 @@ pub(crate) fn is_retired(node: &Node) -> bool {
 /// on, and it cannot be told to stop them.
 pub(crate) fn is_locked_out(node: &Node) -> bool {
     node.status().message == MESSAGE_LOCKED_OUT
+}
+
+/// Returns whether `reference` is the hostname, the name or an ID prefix of a host. The host of a
+/// pair is its Engine's node, which the ID of its `swarmd` also names.
+pub fn names_host(reference: &str, host: &Node) -> bool {
+    lower(&host.description().hostname) == lower(reference)
+        || node_name(host) == reference
+        || has_id_prefix(&host.id, reference)
+        || swarmd_id(host).is_some_and(|id| has_id_prefix(id, reference))
 }
 
 /// Returns whether a node is a worker and is not being promoted.

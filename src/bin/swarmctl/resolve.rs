@@ -7,9 +7,8 @@ use anyhow::bail;
 use futures::TryStreamExt as _;
 
 use crate::context::Context;
-use swarm_manager::api::ids::ID_PREFIX_LEN_MIN;
+use swarm_manager::api::ids::{ID_PREFIX_LEN_MIN, has_id_prefix};
 use swarm_manager::api::list::ListRequest;
-use swarm_manager::api::naming::lower;
 use swarm_manager::api::task::is_down;
 use swarm_manager::api::types::*;
 use swarm_manager::api::{network, pair};
@@ -20,10 +19,6 @@ pub use swarm_manager::api::naming::node_name;
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
 const SIMILARITY_MIN: usize = 3;
-
-fn has_id_prefix(id: &str, reference: &str) -> bool {
-    reference.len() >= ID_PREFIX_LEN_MIN && id.starts_with(reference)
-}
 
 fn not_found(kind: &str, reference: &str) -> anyhow::Error {
     anyhow::anyhow!("{kind} {reference} not found")
@@ -102,12 +97,9 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
 /// Returns the only node with this hostname, name or ID prefix. None of them takes precedence,
 /// because a node chooses its own hostname.
 fn match_node(reference: &str, all: Vec<Node>) -> anyhow::Result<Node> {
-    let (matches, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|node| {
-        lower(&node.description().hostname) == lower(reference)
-            || node_name(node) == reference
-            || has_id_prefix(&node.id, reference)
-            || pair::swarmd_id(node).is_some_and(|id| has_id_prefix(id, reference))
-    });
+    let (matches, others): (Vec<_>, Vec<_>) = all
+        .into_iter()
+        .partition(|node| pair::names_host(reference, node));
     if matches.is_empty() || reference.is_empty() {
         return Err(node_not_found(reference, &others));
     }
