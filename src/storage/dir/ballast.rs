@@ -12,7 +12,7 @@ use super::state_dir::{self, StateDir, StateDirError};
 use crate::storage::failure::FailureKind;
 
 /// The name of the file in `raft/`.
-pub(super) const FILE_NAME: &str = "BALLAST";
+pub(in crate::storage) const FILE_NAME: &str = "BALLAST";
 /// Room for the database's WAL, which is flushed when it opens, and for the new files.
 const BYTES: u64 = 32 << 20;
 /// The free space that is needed to create the file, so that it does not itself stop writes.

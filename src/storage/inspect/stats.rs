@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::entries;
 use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
+use crate::storage::dir::ballast;
 use crate::storage::dir::files::total_file_bytes;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::{Overlay, RaftLog};
@@ -241,8 +242,12 @@ fn kind_of(path: &Path) -> &'static str {
     let ends = |suffix: &str| name.ends_with(suffix);
     let is_below = |dir: &str| path.components().any(|part| part.as_os_str() == dir);
 
-    if is_below("certificates") {
+    if path.starts_with("quarantine") {
+        "quarantined data"
+    } else if is_below("certificates") {
         "certificates and keys"
+    } else if name == ballast::FILE_NAME {
+        "ballast (reserved for a full disk)"
     } else if is_below("incoming") {
         "incoming snapshots"
     } else if ends(".raftlog") {
