@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 
 use crate::docker::{self, Mode, OnCorruption, TempConversion, is_docker_directory};
 use crate::print::Format;
@@ -12,7 +12,7 @@ use swarm_manager::cli::source::Source;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::raft::{is_diverged, is_incomplete};
-use swarm_manager::storage::backup::Passphrase;
+use swarm_manager::storage::backup::{Passphrase, list};
 use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::Inspection;
 
@@ -79,7 +79,11 @@ impl Directory {
             });
         }
 
-        Source::open(path, keys, passphrase).map(Directory::from)
+        let source = Source::open(path, keys, passphrase);
+        if source.is_err() {
+            reject_backup_collection(path)?;
+        }
+        source.map(Directory::from)
     }
 
     /// Prints the warnings for a command that shows the objects, which may not be the latest.
@@ -135,6 +139,21 @@ pub fn reject_docker(path: &Path) -> anyhow::Result<()> {
         "{} belongs to a Docker Engine; convert it with `swarm-db import-docker` first",
         path.display()
     );
+    Ok(())
+}
+
+/// Fails for a directory that holds backups instead of being one, and names the newest.
+pub fn reject_backup_collection(path: &Path) -> anyhow::Result<()> {
+    let inside = list(path).unwrap_or_default();
+    if !path.join("BACKUP").exists()
+        && let Some(newest) = inside.iter().rfind(|backup| !backup.name.partial)
+    {
+        bail!(
+            "{} is a directory of backups; name one of them, such as the newest: {}",
+            path.display(),
+            newest.path.display()
+        );
+    }
     Ok(())
 }
 

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
 
-use crate::directory::{Directory, reject_docker};
+use crate::directory::{Directory, reject_backup_collection, reject_docker};
 use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
@@ -13,7 +13,7 @@ use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::manager::recovery::last_write;
 use swarm_manager::raft::is_incomplete;
 use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped};
-use swarm_manager::storage::backup::{Backup, list, mirror};
+use swarm_manager::storage::backup::{Backup, mirror};
 use swarm_manager::storage::dir::state_dir::is_backup;
 
 /// The backup to restore.
@@ -35,17 +35,7 @@ impl Source {
         let mirror = mirror::find(path)?.filter(|_| !is_backup(path));
         let path = mirror.as_ref().map_or(path, |mirror| mirror.path.as_path());
 
-        let inside = list(path).unwrap_or_default();
-        if !path.join("BACKUP").exists()
-            && let Some(newest) = inside.iter().rfind(|backup| !backup.name.partial)
-        {
-            bail!(
-                "{} is a directory of backups; name one of them, such as the newest: {}",
-                path.display(),
-                newest.path.display()
-            );
-        }
-
+        reject_backup_collection(path)?;
         if let Some(backup) = passphrase.open_sealed(path)? {
             return Ok(Source {
                 backup,
