@@ -236,6 +236,134 @@ fn objects_are_found_through_indexes() {
     assert_contains(&stderr(&output), "such as RUNNING");
 }
 
+/// Creates a stopped manager with two hosts. `alpha` is a pair, and has run two tasks of `shop_db`.
+fn create_manager_with_tasks(dir: &Path) {
+    let ring = create_manager_with_secret(dir, None);
+    let [mut swarmd, mut engine, worker] = [
+        ("swarmd-a", "alpha"),
+        ("engine-a", "alpha"),
+        ("engine-b", "beta"),
+    ]
+    .map(|(id, name)| {
+        let mut node = Node {
+            id: id.into(),
+            ..Node::default()
+        };
+        node.description.get_or_insert_default().hostname = name.into();
+        node
+    });
+    swarm_manager::api::pair::link(&mut swarmd, &mut engine);
+
+    let annotations = Annotations {
+        name: "shop_db".into(),
+        labels: [("team".to_owned(), "shop".to_owned())].into(),
+        ..Annotations::default()
+    };
+    let mut db = service(100);
+    db.id = "db-service".into();
+    db.spec.get_or_insert_default().annotations = Some(annotations.clone());
+
+    let mut targets = Vec::from([swarmd, engine, worker].map(Target::Node));
+    targets.push(Target::Service(db));
+    for (id, slot, node_id, created) in [
+        ("task-new", 1, "engine-a", 2),
+        ("task-old", 1, "engine-a", 1),
+        ("task-two", 2, "engine-b", 1),
+        ("task-xyz", 3, "removed-node", 1),
+    ] {
+        let mut meta = Meta::default();
+        meta.created_at.get_or_insert_default().seconds = created;
+        targets.push(Target::Task(Task {
+            id: id.into(),
+            meta: Some(meta),
+            service_id: "db-service".into(),
+            service_annotations: Some(annotations.clone()),
+            slot,
+            node_id: node_id.into(),
+            ..Task::default()
+        }));
+    }
+
+    let create = |target| action(StoreActionKind::StoreActionCreate, target);
+    let action = targets.into_iter().map(create).collect();
+    append_request(dir, &ring, InternalRaftRequest { id: 2, action });
+}
+
+#[test]
+fn references_are_resolved_as_by_swarmctl() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    create_manager_with_tasks(temp.path());
+    let arguments = |line: &'static str| {
+        let mut words = Vec::from_iter(line.split(' '));
+        words.insert(1, path_text(temp.path()));
+        words
+    };
+
+    for (line, expected) in [
+        ("ls task --index nodeid --value ALPHA", "task-new task-old"),
+        (
+            "ls task --index nodeid --value engine-a",
+            "task-new task-old",
+        ),
+        (
+            "ls task --index nodeid --value swarmd-a",
+            "task-new task-old",
+        ),
+        ("ls task --index nodeid --value swar", "task-new task-old"),
+        ("ls task --index nodeid --value beta", "task-two"),
+        ("ls task --index nodeid --value removed-node", "task-xyz"),
+        ("ls task --index slot --value shop_db.2", "task-two"),
+        ("ls task --index slot --value db-s/2", "task-two"),
+        ("ls task --name shop_db.1", "task-new task-old"),
+        ("ls task --id task-t", "task-two"),
+        ("ls service --index secret --value password", ""),
+        ("ls service --index custom --value team=shop", "db-service"),
+        ("ls service --index custom --value team=other", ""),
+        ("get task shop_db.1", "task-new"),
+        ("get task shop_db.1.task-o", "task-old"),
+        ("get task task-t", "task-two"),
+        ("get service db-s", "db-service"),
+        ("get node alpha", "engine-a"),
+        ("get node swarmd-a", "swarmd-a"),
+        ("get pair swarmd-a", "engine-a"),
+    ] {
+        let objects = match json(&arguments(line)) {
+            Value::Array(objects) => objects,
+            object => vec![object],
+        };
+        let mut ids = Vec::from_iter(objects.iter().filter_map(|it| it["id"].as_str()));
+        ids.sort();
+        assert_eq!(ids.join(" "), expected, "{line}");
+    }
+
+    for (line, expected) in [
+        (
+            "ls task --index nodeid --value gamma",
+            "node gamma not found",
+        ),
+        (
+            "ls task --index nodeid --value engine",
+            "use an ID: engine-a, engine-b",
+        ),
+        (
+            "ls task --index slot --value web.1",
+            "service web not found",
+        ),
+        (
+            "ls service --index secret --value key",
+            "secret key not found",
+        ),
+        ("get task task-", "task task- is ambiguous"),
+        ("get task shop_db.9", "task shop_db.9 not found"),
+        ("get service db", "service db not found"),
+    ] {
+        let output = swarm_db(&arguments(line));
+        assert_eq!(output.status.code(), Some(1), "{line}");
+        assert_contains(&stderr(&output), expected);
+        assert_eq!(stdout(&output), "");
+    }
+}
+
 #[test]
 fn commands_print_yaml() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
@@ -724,6 +852,7 @@ fn statistics_add_up() {
     // An unused database of 100 bytes, which the next start would remove.
     std::fs::create_dir(temp.path().join("raft/db/7")).expect("create the directory");
     std::fs::write(temp.path().join("raft/db/7/x.sst"), [0; 100]).expect("write succeeds");
+    std::fs::write(temp.path().join("raft/BALLAST"), [0; 77]).expect("write succeeds");
     let report = json(&["stats", path_text(temp.path())]);
     let tables = report["tables"].as_array().expect("the value is an array");
     let table = |name: &str| tables.iter().find(|table| table["table"] == name);
@@ -750,6 +879,9 @@ fn statistics_add_up() {
     assert_eq!(report["reclaimable"]["leftover_bytes"], 100);
     assert_eq!(report["unreadable_rows"], 0);
     let kinds = report["files"].as_array().expect("the value is an array");
+    let is_ballast = |files: &&Value| files["kind"] == "ballast (reserved for a full disk)";
+    let ballast = kinds.iter().find(is_ballast).expect("the kind is listed");
+    assert_eq!(ballast["bytes"], 77);
     let bytes: u64 = kinds.iter().filter_map(|kind| kind["bytes"].as_u64()).sum();
     let total_bytes: usize = read_files(temp.path()).values().map(Vec::len).sum();
     assert_eq!(bytes, total_bytes as u64);
@@ -844,6 +976,11 @@ fn commands_accept_a_backup_as_directory() {
     let output = swarm_db(&["verify", &backup, "--index"]);
     assert!(output.status.success(), "{}", stdout(&output));
     assert_contains(&stdout(&output), "which has no log");
+    for command in ["inspect", "verify", "stats", "history"] {
+        let output = swarm_db(&[command, path_text(&backups)]);
+        assert_eq!(output.status.code(), Some(1), "{command}");
+        assert_contains(&stderr(&output), &format!("such as the newest: {backup}"));
+    }
     let mut after = read_files(&backups);
     after.retain(|file, _| !path_text(file).ends_with(".pb"));
     assert!(after == before, "the directory was modified");

@@ -20,6 +20,7 @@ mod redact;
 #[cfg(test)]
 #[path = "../../testutil/reference/commands.rs"]
 mod reference;
+mod resolve;
 mod restore_source;
 
 use std::process::ExitCode;

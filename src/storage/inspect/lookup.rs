@@ -202,7 +202,7 @@ fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> 
                 service_id: service.to_owned(),
                 slot: slot
                     .parse()
-                    .map_err(|_| invalid("SERVICE-ID or SERVICE-ID/NUMBER"))?,
+                    .map_err(|_| invalid("SERVICE or SERVICE.NUMBER"))?,
             },
         },
         Index::Node => By::NodeId(text()),

@@ -33,7 +33,7 @@ use super::open::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::records::RecordTable;
 use super::snapshot::{self, OutgoingSnapshot};
 use super::tables::diff::diff_table;
-use super::tables::keys::{Index, is_history_row};
+use super::tables::keys::is_history_row;
 use super::tables::rows;
 use super::{AnyObject, Store, StoreError, Table};
 use lookup::LookupError;
@@ -41,6 +41,7 @@ use verify::{ProgressFn, Verification};
 
 pub use super::membership::GroupMember;
 pub use super::tables::diff::{DiffSummary, Difference, Side};
+pub use super::tables::keys::Index;
 pub use entries::{EntryLine, MemberChange};
 pub use listing::{ObjectLine, line};
 pub use lookup::{Visitor, check_lookup, index_by_name};

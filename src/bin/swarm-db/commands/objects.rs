@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 
 use super::{Outcome, continue_if};
 use crate::directory::{Directory, ReadArgs};
@@ -11,11 +11,14 @@ use crate::hostnames::Hostnames;
 use crate::print::{self, List};
 use crate::records::{RAW_TABLE, pair_line, summarize};
 use crate::redact::{object_json, raw_json};
+use crate::resolve::{self, Matches, is_task_named};
+use swarm_manager::api::ids::has_id_prefix;
+use swarm_manager::api::types::Task;
 use swarm_manager::cells;
 use swarm_manager::storage::inspect::{
-    Inspection, ObjectLine, Visitor, check_lookup, index_by_name, line,
+    Index, Inspection, ObjectLine, Visitor, check_lookup, index_by_name, line,
 };
-use swarm_manager::storage::{AnyObject, RecordTable, StoreError, Table};
+use swarm_manager::storage::{AnyObject, RecordTable, StoreError, StoreObject as _, Table};
 
 /// Columns of a list of objects.
 const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
@@ -112,8 +115,8 @@ pub struct CommonArgs {
 const LIST_EXAMPLES: &str = "\
 Examples:
   swarm-db ls /var/lib/swarmd service --prefix web
-  swarm-db ls /var/lib/swarmd task --index nodeid --value 8hv1pmogexqz5lpu3whxqv1kn
-  swarm-db ls /var/lib/swarmd task --index slot --value SERVICE-ID/3
+  swarm-db ls /var/lib/swarmd task --index nodeid --value host2
+  swarm-db ls /var/lib/swarmd task --index slot --value shop_web.3
   swarm-db ls /var/lib/swarmd task --index taskstate --value FAILED --format json
   swarm-db ls /var/lib/swarmd service --index custom --value team=shop
   swarm-db ls /var/lib/swarmd history --prefix service/web@
@@ -126,7 +129,7 @@ Exit status: 0 if every selected row could be read, 2 if not, 1 if the directory
 pub struct ListArgs {
     #[command(flatten)]
     common: CommonArgs,
-    /// Only the object with this ID
+    /// Only the object with this ID, which may be shortened
     #[arg(long, conflicts_with_all = ["name", "prefix", "index"])]
     id: Option<String>,
     /// Only objects with this name
@@ -139,7 +142,8 @@ pub struct ListArgs {
     /// config, slot, nodeid, desiredstate, taskstate, volumeattachment, volumegroup or driver
     #[arg(long)]
     index: Option<String>,
-    /// Only objects that have this value in --index
+    /// Only objects that have this value in --index: for custom, a label as KEY=VALUE; for a node,
+    /// service or other object, its name or ID
     #[arg(long, requires = "index")]
     value: Option<String>,
 }
@@ -148,7 +152,7 @@ pub struct ListArgs {
 pub struct GetArgs {
     #[command(flatten)]
     common: CommonArgs,
-    /// ID or name of the object
+    /// ID, short ID or name of the object. A slot such as shop_db.1 names its newest task
     object: String,
     /// Print secrets, keys and tokens too
     #[arg(long)]
@@ -174,45 +178,100 @@ impl CommonArgs {
 }
 
 impl ListArgs {
-    /// Calls `visit` with each object that the arguments other than `--prefix` select.
-    fn for_each_selected(
+    /// Returns the rows that the arguments other than `--prefix` select.
+    fn selection(&self, inspection: &Inspection) -> anyhow::Result<Selection<'_>> {
+        if let Some(id) = &self.id {
+            return Ok(Selection::Id(id));
+        }
+        if let Some(name) = &self.name {
+            return Ok(Selection::Name(name));
+        }
+        let Some(index) = &self.index else {
+            return Ok(Selection::All);
+        };
+
+        let index = index_by_name(index)?;
+        let Some(value) = &self.value else {
+            return Ok(Selection::Index(index));
+        };
+        if index == Index::Custom
+            && let Some((key, value)) = value.split_once('=')
+        {
+            return Ok(Selection::Label { key, value });
+        }
+        let values = resolve::index_values(inspection, self.common.kind.table(), index, value)?;
+        Ok(Selection::Values(index, values))
+    }
+}
+
+/// The rows to list.
+enum Selection<'a> {
+    All,
+    Id(&'a str),
+    Name(&'a str),
+    Label {
+        key: &'a str,
+        value: &'a str,
+    },
+    /// All entries of an index.
+    Index(Index),
+    Values(Index, Vec<String>),
+}
+
+impl Selection<'_> {
+    /// Calls `visit` with each selected row, and with each unreadable row that may be selected.
+    fn visit(
         &self,
         inspection: &Inspection,
+        kind: Kind,
         mut visit: impl Visitor,
     ) -> anyhow::Result<()> {
-        let table = self.common.kind.table();
-        if let Some(id) = &self.id {
-            if let Some(object) = inspection.object(table, id).transpose() {
-                let _ = visit(object);
+        let table = kind.table();
+        let mut scan = |is_wanted: &dyn Fn(&AnyObject) -> bool| {
+            kind.scan(inspection, |row| match row {
+                Ok(object) if !is_wanted(&object) => ControlFlow::Continue(()),
+                row => visit(row),
+            })
+        };
+
+        match self {
+            Selection::All => scan(&|_| true)?,
+            Selection::Id(id) => match inspection.object(table, id).transpose() {
+                Some(row) => _ = visit(row),
+                None => scan(&|object| has_id_prefix(object.id(), id))?,
+            },
+            // The names of records are not indexed, nor are the short names of tasks.
+            Selection::Name(name) => match kind {
+                Kind::Objects(table) if table != Table::Task => {
+                    inspection.each_named(table, name, visit)?
+                }
+                _ => scan(&|object| {
+                    is_task_named(object, name)
+                        || kind.line(object).is_some_and(|line| line.name == *name)
+                })?,
+            },
+            Selection::Label { key, value } => scan(&|object| has_label(object, key, value))?,
+            Selection::Index(index) => inspection.each_in_index(table, *index, None, visit)?,
+            Selection::Values(index, values) => {
+                for value in values {
+                    inspection.each_in_index(table, *index, Some(value), &mut visit)?;
+                }
             }
-        } else if let Some(name) = &self.name {
-            each_named(inspection, self.common.kind, name, visit)?;
-        } else if let Some(index) = &self.index {
-            let index = index_by_name(index)?;
-            inspection.each_in_index(table, index, self.value.as_deref(), visit)?;
-        } else {
-            self.common.kind.scan(inspection, visit)?;
         }
         Ok(())
     }
 }
 
-/// Calls `visit` with each object that has a name. The names of records are not indexed.
-fn each_named(
-    inspection: &Inspection,
-    kind: Kind,
-    name: &str,
-    mut visit: impl Visitor,
-) -> anyhow::Result<()> {
-    let has_name = |object: &AnyObject| kind.line(object).is_some_and(|line| line.name == name);
-    match kind {
-        Kind::Objects(table) => inspection.each_named(table, name, visit)?,
-        _ => kind.scan(inspection, |object| match object {
-            Ok(object) if !has_name(&object) => ControlFlow::Continue(()),
-            other => visit(other),
-        })?,
-    }
-    Ok(())
+/// Returns whether an object has a label, or such an entry in SwarmKit's custom index, which Docker's
+/// clients cannot set. A task also has the labels of its service.
+fn has_label(object: &AnyObject, key: &str, value: &str) -> bool {
+    let inherited = Task::from_any(object).map(|task| task.service_annotations());
+    let mut sources = object.annotations().into_iter().chain(inherited);
+    sources.any(|annotations| {
+        let mut entries = annotations.indices.iter();
+        annotations.labels.get(key).is_some_and(|it| it == value)
+            || entries.any(|entry| entry.key == key && entry.val == value)
+    })
 }
 
 /// Prints the list. Unreadable rows are reported and make the outcome `Corrupt`.
@@ -225,6 +284,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
     }
 
     let inspection = args.common.open()?;
+    let selection = args.selection(&inspection)?;
     let hostnames = Hostnames::read(&inspection);
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
@@ -232,7 +292,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
 
         // The scan's callback cannot fail, so it keeps a print error here and stops the scan.
         let mut print_result: io::Result<()> = Ok(());
-        let scan_result = args.for_each_selected(&inspection, |object| {
+        let scan_result = selection.visit(&inspection, kind, |object| {
             match object {
                 Ok(object) => {
                     if let Some(line) = kind.line(&object)
@@ -255,7 +315,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
     Ok(Outcome::from_intact(unreadable == 0))
 }
 
-/// Prints one object. An ID takes precedence over a name; an ambiguous name is an error.
+/// Prints one object. An ambiguous reference is an error.
 pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
     let inspection = args.common.open()?;
     let object = find(&inspection, args.common.kind, &args.object)?;
@@ -267,40 +327,18 @@ pub fn get(args: &GetArgs) -> anyhow::Result<Outcome> {
     Ok(Outcome::Success)
 }
 
-/// Finds an object by its ID, or else by a name that no other object has.
-fn find(inspection: &Inspection, kind: Kind, name_or_id: &str) -> anyhow::Result<AnyObject> {
-    if let Some(object) = inspection.object(kind.table(), name_or_id)?
-        && kind.line(&object).is_some()
-    {
+/// Finds an object as [`resolve::object`] does, or a record by its ID or name.
+fn find(inspection: &Inspection, kind: Kind, reference: &str) -> anyhow::Result<AnyObject> {
+    let mut matches = Matches::default();
+    let by_id = match kind {
+        Kind::Objects(table) => return resolve::object(inspection, table, reference),
+        Kind::Pairs => Some(resolve::host(inspection, reference)?),
+        Kind::Records(_) => inspection.object(kind.table(), reference)?,
+    };
+    if let Some(object) = by_id.filter(|object| kind.line(object).is_some()) {
         return Ok(object);
     }
 
-    let mut last_match = None;
-    let mut match_count = 0u64;
-    let mut read_error = None;
-    each_named(inspection, kind, name_or_id, |object| {
-        // Objects are found through the name index, so even an unreadable row is a match. Records
-        // are found by a scan, where an unreadable row may have any name.
-        if object.is_ok() || matches!(kind, Kind::Objects(_)) {
-            match_count += 1;
-        }
-        match object {
-            Ok(object) => last_match = Some(object),
-            Err(error) => read_error = Some(error),
-        }
-        ControlFlow::Continue(())
-    })?;
-
-    match (last_match, read_error) {
-        (Some(object), _) if match_count == 1 => Ok(object),
-        (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", kind.name()),
-        (Some(_), _) => bail!(
-            "{match_count} {} objects are named {name_or_id}; use an ID from `swarm-db ls`",
-            kind.name()
-        ),
-        (None, None) => bail!(
-            "{} {name_or_id} not found; list objects with `swarm-db ls`",
-            kind.name()
-        ),
-    }
+    Selection::Name(reference).visit(inspection, kind, |row| matches.add(row))?;
+    matches.single(kind.name(), reference)
 }
