@@ -97,7 +97,10 @@ pub fn parse_point(text: &str) -> Result<HistoryPoint, String> {
 
 /// Returns a record's row in a table with [`COLUMNS`].
 fn cells(record: &HistoryRecord) -> Vec<String> {
-    let listener = record.actor.as_ref().map_or("-", |actor| &actor.listener);
+    let listener = match &record.actor {
+        Some(actor) if !actor.listener.is_empty() => actor.listener.as_str(),
+        _ => "-",
+    };
     let restore = if record.by_restore { "by restore" } else { "" };
     vec![
         record.index.to_string(),
@@ -111,34 +114,21 @@ fn cells(record: &HistoryRecord) -> Vec<String> {
 }
 
 /// Renders two states as a unified diff of their specs in YAML, and as JSON that holds the diff.
-/// `redact` may edit each spec.
+/// `redact` may edit the old and the new spec, each of which is null if there is no object.
 pub fn render_diff(
     states: &GetHistoryDiffResponse,
-    redact: impl Fn(&mut Value),
+    redact: impl FnOnce(&mut Value, &mut Value),
 ) -> anyhow::Result<(String, Value)> {
-    // Each state yields a header and a YAML text, which is empty if there is no object.
-    let render = |record: &Option<HistoryRecord>| -> anyhow::Result<(String, String)> {
-        let Some(record) = record else {
-            return Ok(("(none)".to_owned(), String::new()));
-        };
-        let header = cells(record).join(" ").trim_end().to_owned();
-        let Some(object) = query::object_of(record) else {
-            return Ok((header, String::new()));
-        };
+    let (old_header, mut old) = header_and_spec(states.from.as_ref())?;
+    let (new_header, mut new) = header_and_spec(states.to.as_ref())?;
+    redact(&mut old, &mut new);
 
-        let mut spec = object_json(&object)?["spec"].take();
-        // A list of lines makes the diff show which of them changed.
-        if let AnyObject::Config(config) = &object
-            && let Ok(text) = std::str::from_utf8(&config.spec().data)
-        {
-            spec["data"] = text.lines().collect();
-        }
-        redact(&mut spec);
-        Ok((header, serde_saphyr::to_string(&spec)?))
+    let yaml = |spec: &Value| match spec {
+        Value::Null => Ok(String::new()),
+        spec => serde_saphyr::to_string(spec),
     };
-
-    let (old_header, old) = render(&states.from)?;
-    let (new_header, new) = render(&states.to)?;
+    let old = yaml(&old)?;
+    let new = yaml(&new)?;
 
     // The timeout bounds the work on large specs, at the cost of a longer diff.
     let diff = TextDiff::configure()
@@ -150,6 +140,26 @@ pub fn render_diff(
     let lines = headers.iter().map(String::as_str).chain(hunks.lines());
     let text: String = lines.map(|line| sanitize(line) + "\n").collect();
     Ok((text.clone(), serde_json::json!({ "diff": text })))
+}
+
+/// Returns the header of one side of a diff, and its spec.
+fn header_and_spec(record: Option<&HistoryRecord>) -> anyhow::Result<(String, Value)> {
+    let Some(record) = record else {
+        return Ok(("(none)".to_owned(), Value::Null));
+    };
+    let header = cells(record).join(" ").trim_end().to_owned();
+    let Some(object) = query::object_of(record) else {
+        return Ok((header, Value::Null));
+    };
+
+    let mut spec = object_json(&object)?["spec"].take();
+    // A list of lines makes the diff show which of them changed.
+    if let AnyObject::Config(config) = &object
+        && let Ok(text) = std::str::from_utf8(&config.spec().data)
+    {
+        spec["data"] = text.lines().collect();
+    }
+    Ok((header, spec))
 }
 
 /// Runs `read` on the state in a backup or in the directory of a stopped manager.
@@ -202,7 +212,7 @@ mod tests {
             })
         };
         let (from, to) = (state("same\nold\n"), state("same\nnew\n"));
-        let (text, _) = render_diff(&GetHistoryDiffResponse { from, to }, |_| {}).unwrap();
+        let (text, _) = render_diff(&GetHistoryDiffResponse { from, to }, |_, _| {}).unwrap();
         let changed = text
             .lines()
             .skip(2)

@@ -14,6 +14,8 @@ use swarm_manager::storage::{AnyObject, Table};
 
 /// The placeholder for redacted values.
 const HIDDEN: &str = "<hidden>";
+/// The placeholder for a redacted value that differs from the one it is compared with.
+const CHANGED: &str = "<hidden, changed>";
 /// JSON fields that are redacted at any depth.
 const SECRET_FIELDS: [&str; 9] = [
     "secretSha256",
@@ -95,7 +97,7 @@ fn opaque(bytes: &[u8], show_secrets: bool) -> Value {
 }
 
 /// Redacts a value recursively. `data` fields are redacted only if `has_payload` is set.
-pub fn redact(value: &mut Value, has_payload: bool) {
+fn redact(value: &mut Value, has_payload: bool) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
@@ -114,14 +116,60 @@ pub fn redact(value: &mut Value, has_payload: bool) {
     }
 }
 
+/// Redacts two specs that will be compared. A hidden value that has changed gets another placeholder
+/// in `new`, or the comparison would find no difference.
+pub fn redact_change(old: &mut Value, new: &mut Value) {
+    let unredacted_old = old.clone();
+    let unredacted_new = new.clone();
+    redact(old, true);
+    redact(new, true);
+    mark_changes(&unredacted_old, &unredacted_new, new);
+}
+
+/// Marks the placeholders in `shown`, the redacted form of `new`, whose values differ from `old`.
+fn mark_changes(old: &Value, new: &Value, shown: &mut Value) {
+    if old.is_null() || old == new || shown == new {
+        return;
+    }
+
+    match shown {
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                mark_changes(&old[name], &new[name], field);
+            }
+        }
+        Value::Array(items) => {
+            for (index, item) in items.iter_mut().enumerate() {
+                mark_changes(counterpart(old, new, index), &new[index], item);
+            }
+        }
+        Value::String(text) => *text = text.replace(HIDDEN, CHANGED),
+        _ => {}
+    }
+}
+
+/// Returns the item of the list `old` that corresponds to `new[index]`. A variable is found by its
+/// name, since others may have been added before it. If it is set twice, the last value counts.
+fn counterpart<'a>(old: &'a Value, new: &Value, index: usize) -> &'a Value {
+    let Some(name) = variable_name(&new[index]) else {
+        return &old[index];
+    };
+    let mut variables = old.as_array().into_iter().flatten();
+    let last = variables.rfind(|variable| variable_name(variable) == Some(name));
+    last.unwrap_or(&Value::Null)
+}
+
+fn variable_name(variable: &Value) -> Option<&str> {
+    Some(variable.as_str()?.split_once('=')?.0)
+}
+
 /// Redacts the values of environment variables, keeping their names.
 fn redact_env(value: &mut Value) {
     let Value::Array(variables) = value else {
         return;
     };
     for variable in variables {
-        let name = variable.as_str().and_then(|text| text.split_once('='));
-        if let Some((name, _)) = name {
+        if let Some(name) = variable_name(variable) {
             *variable = format!("{name}={HIDDEN}").into();
         }
     }
@@ -131,6 +179,20 @@ fn redact_env(value: &mut Value) {
 mod tests {
 
     use super::*;
+
+    #[test]
+    fn changed_values_are_marked_but_not_shown() {
+        let mut old = json!({"env": ["A=1", "B=1", "C=1"], "data": "one", "caKey": "k", "n": "1"});
+        let mut new = json!({"env": ["D=1", "A=1", "B=2"], "data": "two", "caKey": "k", "n": "2"});
+        redact_change(&mut old, &mut new);
+
+        let env = ["A=<hidden>", "B=<hidden>", "C=<hidden>"];
+        let expected = json!({"env": env, "data": HIDDEN, "caKey": HIDDEN, "n": "1"});
+        assert_eq!(old, expected);
+        let env = ["D=<hidden>", "A=<hidden>", "B=<hidden, changed>"];
+        let expected = json!({"env": env, "data": CHANGED, "caKey": HIDDEN, "n": "2"});
+        assert_eq!(new, expected);
+    }
 
     #[test]
     fn only_secrets_are_redacted() {

@@ -90,13 +90,13 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
         }
         Some(Command::Diff { object, points }) => {
             let response = client.get_history_diff(points.request(object)).await?;
-            render_diff(response.get_ref(), |_| {})?
+            render_diff(response.get_ref(), |_, _| {})?
         }
         Some(Command::Restore(args)) => return restore(client, format, args).await,
         Some(Command::Purge { object }) => {
             let response = client.purge_history(PurgeHistoryRequest { object }).await?;
             if response.get_ref().still_exists {
-                eprintln!(
+                note!(
                     "Warning: the object still exists, with its current spec and data. To erase \
                      those, remove or change it and purge it again."
                 );

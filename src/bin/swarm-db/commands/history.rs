@@ -5,7 +5,7 @@ use std::io::Write as _;
 use super::Outcome;
 use crate::directory::{ReadArgs, reject_docker};
 use crate::print;
-use crate::redact::redact;
+use crate::redact::redact_change;
 use swarm_manager::cli::history::{DiffArgs, ListArgs, read_offline, render_diff};
 use swarm_manager::services::model::history::query;
 
@@ -41,9 +41,12 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
             return args.list.render(&query::list(view, &request)?);
         }
         let request = args.points.request(request.object);
-        render_diff(&query::diff(view, &request, args.show_secrets)?, |spec| {
+
+        // Always read a secret's data: the diff says whether it has changed, even if it is hidden.
+        let with_secrets = true;
+        render_diff(&query::diff(view, &request, with_secrets)?, |old, new| {
             if !args.show_secrets {
-                redact(spec, true);
+                redact_change(old, new);
             }
         })
     })?;
