@@ -1,4 +1,8 @@
-//! Table and JSON output.
+//! Table and JSON output, and notes on standard error.
+//!
+//! Much of the output quotes what other people wrote, such as a constraint or a task's error. Such
+//! text must neither control the operator's terminal nor pass for a line of ours, so every function
+//! here but [`print_verbatim`] blanks or escapes control characters.
 
 use crate::api;
 use crate::storage::AnyObject;
@@ -7,6 +11,7 @@ use clap_complete::Shell;
 use comfy_table::{ContentArrangement, Table, presets};
 use prost::Name;
 use prost_reflect::{DynamicMessage, SerializeOptions};
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, Write};
 
@@ -33,6 +38,14 @@ pub trait Row: serde::Serialize {
 macro_rules! cells {
     ($($value:expr),+ $(,)?) => {
         vec![$(ToString::to_string(&$value)),+]
+    };
+}
+
+/// Prints one line on standard error. Takes the arguments of `format!`.
+#[macro_export]
+macro_rules! note {
+    ($($argument:tt)+) => {
+        eprintln!("{}", $crate::cli::output::sanitize(&format!($($argument)+)))
     };
 }
 
@@ -69,11 +82,35 @@ pub fn sanitize(text: &str) -> String {
     text.replace(api::naming::is_unprintable, " ")
 }
 
+/// Like [`sanitize`], for a text whose line breaks and tabs are its own. A text without other control
+/// characters is not copied, because it may be a key.
+fn sanitize_lines(text: &str) -> Cow<'_, str> {
+    let is_escape = |c: char| api::naming::is_unprintable(c) && !matches!(c, '\n' | '\t');
+    if !text.contains(is_escape) {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(text.replace("\r\n", "\n").replace(is_escape, " "))
+}
+
+/// Escapes the control characters that JSON allows in a string, such as the one-character form of
+/// `ESC [`. The document keeps its value.
+pub fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        if character > '~' && api::naming::is_unprintable(character) {
+            escaped += &format!("\\u{:04x}", u32::from(character));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
 /// Formats an error chain on one line, omitting causes that an outer message already includes.
 pub fn error_chain(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain() {
-        let cause = cause.to_string().replace(['\n', '\r'], " ");
+        let cause = sanitize(&cause.to_string());
         if line.contains(&cause) {
             continue;
         }
@@ -87,7 +124,7 @@ pub fn error_chain(error: &anyhow::Error) -> String {
 
 /// Prints a serialisable value as indented JSON.
 pub fn print_json<T: serde::Serialize>(value: &T) -> anyhow::Result<()> {
-    print_line(serde_json::to_string_pretty(value)?)
+    print_line(escape_json(&serde_json::to_string_pretty(value)?))
 }
 
 /// Prints a protobuf message as indented JSON; see [`message_json`].
@@ -112,8 +149,13 @@ pub fn print_line(line: impl Display) -> anyhow::Result<()> {
     print_text(&format!("{line}\n"))
 }
 
-/// Writes to standard output. Ignores a broken pipe.
+/// Writes lines to standard output, without terminal escapes. Ignores a broken pipe.
 pub fn print_text(text: &str) -> anyhow::Result<()> {
+    print_verbatim(&sanitize_lines(text))
+}
+
+/// Like [`print_text`], for a value that the user has asked for as it is stored.
+pub fn print_verbatim(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -189,6 +231,20 @@ mod tests {
             .into_iter(),
         );
         assert_eq!(text, "ID      NAME\na       long name [31m\nabcdef  x y\n");
+    }
+
+    #[test]
+    fn text_keeps_only_its_line_breaks_and_tabs() {
+        let text = "a\tb\r\nc\rd\u{1b}[2J\u{9b}2J\u{202e}\n";
+        assert_eq!(sanitize_lines(text), "a\tb\nc d [2J 2J \n");
+    }
+
+    #[test]
+    fn escaped_json_has_the_same_value() {
+        let value = serde_json::json!(["\u{1b}\u{7f}\u{9b}\u{202e}é"]);
+        let json = escape_json(&value.to_string());
+        assert_eq!(json, r#"["\u001b\u007f\u009b\u202eé"]"#);
+        assert_eq!(json.parse::<serde_json::Value>().unwrap(), value);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 
 use serde::Serialize;
 
-use swarm_manager::cli::output::table;
+use swarm_manager::cli::output::{escape_json, table};
 
 /// Rows per table page. Each page has its own header and column widths.
 const PAGE_ROWS: usize = 1000;
@@ -66,7 +66,7 @@ pub fn result(
 pub fn document(format: Format, value: &impl Serialize) -> anyhow::Result<()> {
     let text = match format {
         Format::Yaml => yaml(value)?,
-        Format::Json | Format::Table => serde_json::to_string_pretty(value)? + "\n",
+        Format::Json | Format::Table => escape_json(&serde_json::to_string_pretty(value)?) + "\n",
     };
     to_stdout(|out| Ok(out.write_all(text.as_bytes())?))
 }
@@ -168,7 +168,7 @@ impl<W: Write> Document<W> {
 
         let quoted = serde_json::to_string(key)?;
         write!(self.out, "{quoted}:")?;
-        Ok(serde_json::to_writer(&mut self.out, value)?)
+        self.write_json(value)
     }
 
     /// Adds a value to the current list.
@@ -182,7 +182,7 @@ impl<W: Write> Document<W> {
                 &format!("{indent}  "),
             );
         }
-        Ok(serde_json::to_writer(&mut self.out, value)?)
+        self.write_json(value)
     }
 
     /// Closes the current list or map. Closing the root ends the document.
@@ -222,6 +222,11 @@ impl<W: Write> Document<W> {
             (true, true) if !is_root => writeln!(self.out),
             (true, _) => Ok(()),
         }
+    }
+
+    fn write_json<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
+        let json = escape_json(&serde_json::to_string(value)?);
+        self.out.write_all(json.as_bytes())
     }
 
     fn indent(&self) -> String {
@@ -339,6 +344,26 @@ tables:
 last: []
 ";
         assert_eq!(render(Format::Yaml), expected);
+    }
+
+    #[test]
+    fn no_format_passes_on_a_terminal_escape() {
+        for format in [Format::Table, Format::Json, Format::Yaml] {
+            for text in [
+                "a\u{1b}[2J",
+                "a\n\u{1b}[2J\nb",
+                "a\u{9b}2J",
+                "a\n\u{9b}2J\rb",
+            ] {
+                let mut out = Vec::new();
+                let mut list = List::new(&mut out, format, &["A"]).unwrap();
+                list.add(&text, |_| vec![text.to_owned()]).unwrap();
+                list.end().unwrap();
+                let out = String::from_utf8(out).unwrap();
+                assert!(out.contains("2J"), "{out:?}");
+                assert!(!out.contains(['\u{1b}', '\u{9b}', '\r']), "{out:?}");
+            }
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use swarm_manager::cli::output::error_chain;
+use swarm_manager::cli::output::{error_chain, sanitize};
 use swarm_manager::services::rpc::control::error::{
     METADATA_VERSION_GIVEN, METADATA_VERSION_STORED,
 };
@@ -30,7 +30,7 @@ pub fn error_line(error: &anyhow::Error) -> String {
         );
     }
 
-    let message = status.message().replace(['\n', '\r'], " ");
+    let message = sanitize(status.message());
     if message.is_empty() {
         return format!("the manager returned {}", status.code());
     }

@@ -11,7 +11,7 @@ use swarm_manager::api::types::object::Object;
 use swarm_manager::api::types::watch_client::WatchClient;
 use swarm_manager::api::types::watch_request::WatchEntry;
 use swarm_manager::api::types::{Version, WatchActionKind, WatchRequest, watch_message};
-use swarm_manager::cli::output::Format;
+use swarm_manager::cli::output::{Format, escape_json};
 use swarm_manager::storage::StoreObject;
 
 use crate::context::Context;
@@ -97,7 +97,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
         let changes = message.events.into_iter();
         for event in changes.filter_map(|change| Event::new(version, change)) {
             let line = match context.format {
-                Format::Json => serde_json::to_string(&event)?,
+                Format::Json => escape_json(&serde_json::to_string(&event)?),
                 Format::Table => event.to_string(),
             };
             match writeln!(io::stdout(), "{line}") {

@@ -10,10 +10,11 @@ use swarm_manager::api::admin::history_client::HistoryClient;
 use swarm_manager::api::admin::*;
 use swarm_manager::cells;
 use swarm_manager::cli::history::{DiffArgs, ListArgs, parse_point, read_offline, render_diff};
-use swarm_manager::cli::output::{self, Format, sanitize};
+use swarm_manager::cli::output::{self, Format};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::source::Source;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::note;
 use swarm_manager::services::model::history::query;
 
 type Client = HistoryClient<tonic::transport::Channel>;
@@ -153,18 +154,18 @@ async fn restore(mut client: Client, format: Format, args: RestoreArgs) -> Resul
     if obstacles.is_empty() && !args.dry_run {
         request.dry_run = false;
         let response = client.restore_history(request).await;
-        let response = response.inspect_err(|_| eprintln!("Repeat the command to continue."))?;
+        let response = response.inspect_err(|_| note!("Repeat the command to continue."))?;
         obstacles = response.into_inner().obstacles;
     }
 
     for obstacle in &obstacles {
-        eprintln!("In the way: {}", sanitize(obstacle));
+        note!("In the way: {obstacle}");
     }
     ensure!(obstacles.is_empty(), "cannot restore; nothing was changed");
     match (args.dry_run, is_unchanged) {
-        (true, _) => eprintln!("Dry run: nothing was changed."),
-        (false, true) => eprintln!("Nothing to change."),
-        (false, false) => eprintln!("Restored."),
+        (true, _) => note!("Dry run: nothing was changed."),
+        (false, true) => note!("Nothing to change."),
+        (false, false) => note!("Restored."),
     }
     Ok(())
 }

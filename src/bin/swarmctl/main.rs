@@ -39,6 +39,7 @@ use context::Context;
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
 use swarm_manager::cli::output::{self, Format};
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::note;
 use swarm_manager::services::server::proxy::NO_LEADER;
 
 const EXAMPLES: &str = "\
@@ -161,7 +162,7 @@ async fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let text = errors::error_line(&error);
-            eprintln!("Error: {text}");
+            note!("Error: {text}");
             if text.starts_with(NO_LEADER) {
                 ExitCode::from(EXIT_NO_LEADER)
             } else {

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use swarm_manager::cli::output::sanitize;
+use swarm_manager::note;
+
 /// A progress display: a bar on a terminal, plain lines otherwise.
 pub struct Progress {
     bar: Option<ProgressBar>,
@@ -34,7 +37,7 @@ impl Progress {
         if let Some(bar) = &self.bar {
             bar.set_length(total);
             bar.set_position(done);
-            bar.set_message(detail.to_owned());
+            bar.set_message(sanitize(detail));
             return;
         }
 
@@ -43,7 +46,7 @@ impl Progress {
             _ => format!("{done}/{total} {} ({detail})", self.label),
         };
         if line != self.last_line {
-            eprintln!("{line}");
+            note!("{line}");
             self.last_line = line;
         }
     }

@@ -18,6 +18,7 @@ use swarm_manager::api::stack;
 use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::{Service, UpdateServiceRequest};
 use swarm_manager::cli::output;
+use swarm_manager::note;
 use swarm_manager::services::model::rollout::dependencies::stop_order;
 use swarm_manager::services::model::workload::{Goal, Workload};
 
@@ -147,7 +148,7 @@ async fn start(context: &mut Context, args: &Args, services: &[Service]) -> Resu
 
     for service in requested.iter().filter(|service| !is_job(service)) {
         let service_name = resolve::service_name(service);
-        eprintln!("Starting {service_name}");
+        note!("Starting {service_name}");
         let time_left = args
             .wait_timeout
             .map(|limit| limit.saturating_sub(started.elapsed()));

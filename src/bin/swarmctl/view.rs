@@ -8,7 +8,8 @@ use crate::key_value;
 use swarm_manager::api::template::render;
 use swarm_manager::api::types::PortConfig;
 use swarm_manager::cli::output::{
-    Row, message_json, print_json, print_line, print_rows, print_text, table,
+    Row, message_json, print_json, print_line, print_rows, print_text, print_verbatim, sanitize,
+    table,
 };
 use swarm_manager::docker_api::ToJson;
 
@@ -114,7 +115,8 @@ fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String>
 
     let mut text = String::new();
     for row in rows {
-        let mut fields = names.clone().zip(row.cells()).collect();
+        let cells = row.cells().into_iter().map(|cell| sanitize(&cell));
+        let mut fields = names.clone().zip(cells).collect();
         row.extend_fields(&mut fields);
         let line = render(table_template.unwrap_or(&template), &fields)?;
         ensure!(
@@ -174,7 +176,7 @@ impl InspectArgs {
         let template = self.template.as_ref().filter(|format| *format != "json");
         for document in documents {
             match template.or(context.template.as_ref()) {
-                Some(template) => print_line(render(template, document)?)?,
+                Some(template) => print_verbatim(&(render(template, document)? + "\n"))?,
                 None if self.pretty => print_line(serde_saphyr::to_string(document)?)?,
                 None if self.raw => print_json(document)?,
                 None => return print_json(&documents),

@@ -13,6 +13,7 @@ use swarm_manager::api::admin::{
 };
 use swarm_manager::cells;
 use swarm_manager::cli::output::{print_line, print_text_or_message, table};
+use swarm_manager::note;
 
 const CLUSTER_COLUMNS: [&str; 6] = [
     "CLUSTER VOLUME",
@@ -174,16 +175,16 @@ async fn release(
                 let node = node_name(&names, copy);
                 let service = &copy.service;
                 let slot = volume.slot;
-                eprintln!(
+                note!(
                     "Gave up the data of volume {name} on node {node}: {service}.{slot} {effect}."
                 );
             }
         }
         for node in response.detached_node_ids.iter().map(|id| names.node(id)) {
-            eprintln!("Detaching volume {name} from node {node}, without waiting for that node.");
+            note!("Detaching volume {name} from node {node}, without waiting for that node.");
         }
         for node in response.skipped_node_ids.iter().map(|id| names.node(id)) {
-            eprintln!(
+            note!(
                 "Gave up detaching volume {name} from node {node}. If the storage service still \
                  shows the disk there, detach it by hand."
             );

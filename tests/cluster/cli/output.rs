@@ -140,3 +140,42 @@ fn malformed_join_token_fails_immediately() {
         "the error echoes the token: {text}"
     );
 }
+
+#[test]
+fn text_from_a_spec_neither_controls_the_terminal_nor_adds_a_line() {
+    const TEXT: &str = "x\u{1b}[2J\u{9b}2J\rforged\nforged";
+    let node = Swarmd::start(&["--executor=sim"]);
+    node.ctl(&["service", "create", "-d", "--name", "web", "web:1"]);
+
+    // The task waits for a node, and the reason quotes the name of its log driver.
+    let driver = format!("--log-driver={TEXT}");
+    let variable = format!("--env-add=A={TEXT}");
+    let commands: [&[&str]; 7] = [
+        &[
+            "service",
+            "update",
+            "--wait-timeout=2s",
+            &driver,
+            &variable,
+            "web",
+        ],
+        &["service", "explain", "web"],
+        &["service", "inspect", "web"],
+        &["service", "inspect", "--pretty", "web"],
+        &["service", "inspect", TEXT],
+        &["history", "diff", "web"],
+        &["--format", "json", "service", "explain", "web"],
+    ];
+    for command in commands {
+        let output = node.ctl_output(command);
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.contains("forged"), "{command:?}: {text:?}");
+        assert!(!text.contains(['\u{1b}', '\u{9b}', '\r']), "{text:?}");
+        assert!(!text.contains("\nforged"), "{text:?}");
+    }
+
+    // A template is for scripts, and gives the value as it is stored.
+    let template = "{{index .Spec.TaskTemplate.ContainerSpec.Env 0}}";
+    let stored = node.ctl(&["service", "inspect", "-f", template, "web"]);
+    assert_eq!(stored, format!("A={TEXT}\n"));
+}

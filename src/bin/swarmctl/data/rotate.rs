@@ -20,6 +20,7 @@ use swarm_manager::api::time;
 use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::api::versions::former_name;
 use swarm_manager::cli::output::print_line;
+use swarm_manager::note;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -112,7 +113,7 @@ async fn switch_services(
         let is_user = !reference_ids(kind, service.spec.get_or_insert_default(), target).is_empty();
         if is_user && is_job(service) && schedule(service).is_none() {
             let name = service_name(service);
-            eprintln!("Warning: skipping job {name}: an update would run it again");
+            note!("Warning: skipping job {name}: an update would run it again");
             return false;
         }
         is_user
@@ -125,7 +126,7 @@ async fn switch_services(
     let count = services.len();
     for (index, service) in services.iter().enumerate() {
         let name = service_name(service);
-        eprintln!("Switching service {name} ({} of {count})", index + 1);
+        note!("Switching service {name} ({} of {count})", index + 1);
 
         let switch = async |_: &mut Context, spec: &mut ServiceSpec| {
             for id in reference_ids(kind, spec, target) {

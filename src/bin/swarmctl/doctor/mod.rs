@@ -15,6 +15,7 @@ use swarm_manager::api::admin::monitoring_client::MonitoringClient;
 use swarm_manager::api::admin::{DiagnoseRequest, Finding, NotifyTestRequest};
 use swarm_manager::api::findings::{Severity, format_remedies};
 use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};
+use swarm_manager::note;
 
 pub const HELP: &str = "\
 Works on any manager, even without a quorum.
@@ -47,7 +48,7 @@ pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
     if args.notify_test {
         let mut client = MonitoringClient::new(context.channel.clone());
         client.notify_test(NotifyTestRequest {}).await?;
-        eprintln!("Sent a test notification.");
+        note!("Sent a test notification.");
         return Ok(());
     }
 
@@ -64,7 +65,7 @@ pub async fn run(context: &Context, args: &Args) -> anyhow::Result<()> {
         Some(Severity::Note) | None => {}
     }
     if !args.quiet && std::io::stdout().is_terminal() {
-        eprintln!("No problems found.");
+        note!("No problems found.");
     }
     Ok(())
 }
@@ -91,10 +92,7 @@ pub async fn report(
 
     if least == Severity::Note {
         for name in &response.unchecked_managers {
-            eprintln!(
-                "Manager {} did not respond and was not checked.",
-                sanitize(name)
-            );
+            note!("Manager {} did not respond and was not checked.", name);
         }
     }
     Ok(findings)

@@ -27,6 +27,7 @@ use swarm_manager::api::task::{has_stopped, is_down, is_drained};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{NodeSpec, Task};
 use swarm_manager::cli::output::{print_line, sanitize};
+use swarm_manager::note;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two requests for a drain that cannot begin yet.
@@ -108,10 +109,10 @@ impl Drain<'_> {
         let must_ask = self.must_ask();
         let response = self.request(/* dry_run */ must_ask).await?;
         for note in &response.notes {
-            eprintln!("{}", sanitize(note));
+            note!("{note}");
         }
         for warning in &response.warnings {
-            eprintln!("Warning: {}", sanitize(warning));
+            note!("Warning: {warning}");
         }
 
         let replicas = response.status.iter().flat_map(|status| &status.replicas);
@@ -135,8 +136,8 @@ impl Drain<'_> {
                 }
             }
             Err(error) => {
-                let cause = sanitize(&error_line(&error));
-                eprintln!("Warning: there is no plan for this drain: {cause}");
+                let cause = error_line(&error);
+                note!("Warning: there is no plan for this drain: {cause}");
                 self.print_staying(&staying);
                 confirm()?;
             }
@@ -151,16 +152,12 @@ impl Drain<'_> {
         if staying.is_empty() {
             return;
         }
-        eprintln!(
+        note!(
             "These tasks cannot leave node {}, and will be down:",
             self.name
         );
         for replica in staying {
-            eprintln!(
-                "  {}: {}",
-                sanitize(&replica.name),
-                sanitize(&replica.cause)
-            );
+            note!("  {}: {}", replica.name, replica.cause);
         }
     }
 
@@ -190,7 +187,7 @@ impl Drain<'_> {
             }
 
             if reason != shown {
-                eprintln!("{reason}");
+                note!("{reason}");
                 shown = reason;
             }
             sleep(RETRY_INTERVAL).await;
@@ -208,7 +205,7 @@ impl Drain<'_> {
             self.name
         );
 
-        eprintln!("Warning: {LIMIT}. Check `docker service ls` afterwards.");
+        note!("Warning: {LIMIT}. Check `docker service ls` afterwards.");
         if self.must_ask() {
             confirm()?;
             self.started = Instant::now();
@@ -239,7 +236,7 @@ impl Drain<'_> {
             } else {
                 ""
             };
-            progress.show(count(Fate::Moved) as u64, movable as u64, &sanitize(detail));
+            progress.show(count(Fate::Moved) as u64, movable as u64, detail);
 
             if !is_running || self.started.elapsed() >= self.args.timeout {
                 break status;
@@ -262,7 +259,7 @@ impl Drain<'_> {
         );
 
         for line in status.replicas.iter().filter_map(describe_outcome) {
-            eprintln!("{}", sanitize(&line));
+            note!("{line}");
         }
         ensure!(
             status.state() == State::Done,

@@ -27,6 +27,7 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_text};
+use swarm_manager::note;
 use swarm_manager::services::rpc::ca::history::certificate_not_after;
 use swarm_manager::services::rpc::control::{METADATA_APPLIED_INDEX, METADATA_READ};
 use swarm_manager::services::server::proxy::READ_LOCAL;
@@ -252,7 +253,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
     if stale && !args.quiet {
         let applied = response.metadata().get(METADATA_APPLIED_INDEX);
         let applied = applied.and_then(|index| index.to_str().ok());
-        eprintln!(
+        note!(
             "Read from this manager's local store at log index {}; the data may be stale.",
             applied.unwrap_or("unknown")
         );
@@ -268,14 +269,14 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
     }
 
     if let Some(first) = earliest_expiry_text(nodes.iter().filter(|node| is_down(node))) {
-        eprintln!(
+        note!(
             "Warning: nodes that are down cannot renew their certificates; the first expires at {first}."
         );
     }
 
     let duplicate_names = prune::count_duplicate_names(&nodes);
     if duplicate_names > 0 {
-        eprintln!(
+        note!(
             "{duplicate_names} down nodes share a hostname with another node, probably because their \
              hosts left and joined again; see `swarmctl node prune --dry-run`."
         );

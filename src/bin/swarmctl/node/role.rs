@@ -16,6 +16,7 @@ use crate::resolve;
 use swarm_manager::api::task::is_ready;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
+use swarm_manager::note;
 use swarm_manager::services::rpc::control::METADATA_FORCE;
 
 /// Interval for polling a node's role.
@@ -145,7 +146,7 @@ async fn wait_for_role(
         );
         if Instant::now() >= next_progress {
             next_progress += PROGRESS_INTERVAL;
-            eprintln!("Waiting for node {id}: {}.", pending_step(&node, target));
+            note!("Waiting for node {id}: {}.", pending_step(&node, target));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

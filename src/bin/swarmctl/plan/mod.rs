@@ -19,6 +19,7 @@ use swarm_manager::api::task::is_down;
 use swarm_manager::cli::output::{
     Format, message_json_with_defaults, print_json, print_line, print_text, sanitize,
 };
+use swarm_manager::note;
 
 pub const HELP: &str = "\
 Examples:
@@ -121,7 +122,7 @@ pub async fn preview_drain(context: &Context, request: DrainNodeRequest) -> Resu
 
     let report = result?;
     eprint!("{}{}", text::effects(&report), text::caveats(&report));
-    eprintln!("{}.", text::node_summary(&report));
+    note!("{}.", text::node_summary(&report));
     Ok(report)
 }
 
@@ -179,7 +180,7 @@ async fn lose_each_node(context: &mut Context) -> Result<()> {
                 // In a large cluster, the plans so far have taken minutes.
                 drop(progress);
                 print_losses(context.format, &losses)?;
-                eprintln!("Stopped at node {node_name}.");
+                note!("Stopped at node {node_name}.");
                 return Err(error);
             }
         }

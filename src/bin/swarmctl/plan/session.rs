@@ -17,6 +17,7 @@ use swarm_manager::api::admin::{
     PlanResult, plan_request, plan_response,
 };
 use swarm_manager::cli::output::sanitize;
+use swarm_manager::note;
 
 const UNEXPECTED: &str = "cannot make a plan: the manager's answer is incomplete or out of order";
 
@@ -83,7 +84,7 @@ pub async fn plan_deploy(
     let stderr = String::from_utf8_lossy(&output.stderr);
     let report = result.as_ref().ok().and_then(|it| it.report.as_ref());
     for line in unreported_lines(&stderr, report) {
-        eprintln!("docker would print: {}", sanitize(line));
+        note!("docker would print: {line}");
     }
     let result = result?;
     let mut report = result.report.context(UNEXPECTED)?;

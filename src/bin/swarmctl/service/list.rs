@@ -13,6 +13,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::api::{task, time};
 use swarm_manager::cli::output::Row;
 use swarm_manager::docker_api::mode_name;
+use swarm_manager::note;
 use swarm_manager::services::model::cron;
 use swarm_manager::services::model::workload::{Goal, Workload, last_run};
 use swarm_manager::services::rpc::control::METADATA_PROGRESS;
@@ -96,7 +97,7 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
 
     for ServiceRow { name, update, .. } in &rows {
         if update.ends_with("paused") && !args.quiet {
-            eprintln!(
+            note!(
                 "Warning: the rollout of {name} is paused; see `swarmctl service updates {name}`"
             );
         }

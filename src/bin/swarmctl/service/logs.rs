@@ -11,7 +11,8 @@ use swarm_manager::api::time;
 use swarm_manager::api::types::{
     LogContext, LogMessage, LogSelector, LogStream, LogSubscriptionOptions,
 };
-use swarm_manager::cli::output::Format;
+use swarm_manager::cli::output::{Format, escape_json};
+use swarm_manager::note;
 use swarm_manager::services::rpc::logbroker::LogReader;
 
 use crate::context::Context;
@@ -67,7 +68,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
                 .filter(|task| is_runnable(task) && !is_placed(task))
                 .count();
             if unscheduled > 0 {
-                eprintln!("Note: {unscheduled} of the tasks are not scheduled and have no logs.");
+                note!("Note: {unscheduled} of the tasks are not scheduled and have no logs.");
             }
             selector.service_ids.push(service.id);
         }
@@ -151,5 +152,5 @@ fn print_json_line(source: &LogContext, message: &LogMessage) -> io::Result<()> 
         "stream": if message.stream() == LogStream::Stderr { "stderr" } else { "stdout" },
         "data": String::from_utf8_lossy(&message.data),
     });
-    writeln!(io::stdout(), "{line}")
+    writeln!(io::stdout(), "{}", escape_json(&line.to_string()))
 }

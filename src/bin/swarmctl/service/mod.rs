@@ -23,6 +23,7 @@ use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_line;
+use swarm_manager::note;
 use swarm_manager::services::model::workload::Phase;
 use wait::{EngineLeads, WaitOptions};
 
@@ -294,7 +295,7 @@ async fn send_update(
 /// Prints the manager's warnings, and returns the response's message.
 fn print_warnings<T>(response: tonic::Response<T>) -> T {
     for warning in swarm_manager::api::warnings::read(response.metadata()) {
-        eprintln!("Warning: {warning}");
+        note!("Warning: {warning}");
     }
     response.into_inner()
 }
@@ -311,7 +312,7 @@ async fn report_and_wait(
     for service in services {
         match wait.until_converged(context, service).await {
             // The write has succeeded, so being unable to watch its progress is no failure.
-            Err(error) if error.is::<EngineLeads>() => eprintln!("Warning: {error}"),
+            Err(error) if error.is::<EngineLeads>() => note!("Warning: {error}"),
             result => result?,
         }
     }

@@ -14,6 +14,7 @@ use crate::resolve;
 use swarm_manager::api::admin::{RebalanceRequest, RebalanceResponse};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{print_text, print_text_or_message, table};
+use swarm_manager::note;
 
 #[derive(Args)]
 pub struct RebalanceArgs {
@@ -44,7 +45,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     let plan = context.orchestration.rebalance(request.clone()).await?;
     let plan = plan.into_inner();
     for note in &plan.notes {
-        eprintln!("Note: {note}.");
+        note!("Note: {note}.");
     }
 
     if args.dry_run {

@@ -15,6 +15,7 @@ use swarm_manager::api::admin::service_progress::Phase;
 use swarm_manager::api::admin::{GetProgressRequest, ServiceProgress};
 use swarm_manager::api::task::is_job;
 use swarm_manager::api::types::*;
+use swarm_manager::note;
 use swarm_manager::services::model::tasks::failures::CRASH_LOOP_FAILURES;
 use swarm_manager::services::model::workload::{self, Workload, monitor_period};
 
@@ -159,10 +160,10 @@ impl WaitOptions {
             && !self.quiet
             && let Some(status) = &service.update_status
         {
-            eprintln!("{}", status.message);
+            note!("{}", status.message);
         }
         if !skipped.is_empty() {
-            eprintln!("Warning: skipped nodes: {}", skipped.join(", "));
+            note!("Warning: skipped nodes: {}", skipped.join(", "));
         }
     }
 }

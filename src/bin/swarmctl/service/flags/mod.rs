@@ -27,6 +27,7 @@ use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::*;
 use swarm_manager::api::{defaults, ids};
 use swarm_manager::cli::units::{parse_bytes, parse_cpus, parse_duration};
+use swarm_manager::note;
 
 pub use lists::merge_map;
 
@@ -221,7 +222,7 @@ impl SharedFlags {
         if self.with_registry_auth {
             match registry::credentials(&container.image)? {
                 Some(auth) => container.pull_options.get_or_insert_default().registry_auth = auth,
-                None => eprintln!(
+                None => note!(
                     "Warning: no credentials for {}; run `docker login`",
                     container.image
                 ),
