@@ -17,6 +17,7 @@ const GUIDES: &str = concat!(
     include_str!("../../../docs/backups.md"),
     include_str!("../../../docs/certificates.md"),
     include_str!("../../../docs/maintenance.md"),
+    include_str!("../../../docs/post-mortem.md"),
     include_str!("../../../docs/recovery.md"),
 );
 const TOUR: &str = include_str!("../../../docs/tour.md");
@@ -89,6 +90,7 @@ fn every_recipe_is_tested() {
     assert_eq!(names.len(), blocks, "a block of commands without a name");
     let source = [
         include_str!("doc_recipes.rs"),
+        include_str!("post_mortem.rs"),
         include_str!("../security/expired.rs"),
     ]
     .concat();
@@ -122,6 +124,7 @@ async fn recover_from_a_lost_quorum() {
     );
     assert_eq!(config_count(&survivor).await, 1);
     create_config(&survivor, "after").await;
+    assert_eq!(cluster_changes(&survivor, "forced recovery").len(), 1);
 
     // A new manager joins, and a former member returns.
     drop(lost);
@@ -328,12 +331,25 @@ fn change_passphrase_and_show_unlock_key() {
     assert!(output.contains("is unchanged"), "{output}");
     assert_eq!(root_key()["protection"], "current");
 
+    // The history has the two rotations that changed the key, and a diff can span them.
+    let rotations = cluster_changes(&node, "KEK rotation");
+    assert_eq!(rotations.len(), 2);
+    assert_eq!(rotations[1]["actor"]["listener"], "control");
+    node.ctl(&["history", "diff", "cluster/default"]);
+
     node.ctl(&["cluster", "update", "--autolock"]);
     let output = run_recipe("lost-key", &node, &[]).output.clone();
     assert!(output.contains("Unlock key: SWMKEY-1-"), "{output}");
 }
 
-fn only_backup(dir: &Path) -> PathBuf {
+/// Returns the history records of the cluster that have this summary.
+fn cluster_changes(node: &Swarmd, summary: &str) -> Vec<serde_json::Value> {
+    let history = node.ctl_json(&["history", "cluster/default"]);
+    let records = history.as_array().into_iter().flatten();
+    Vec::from_iter(records.filter(|it| it["summary"] == summary).cloned())
+}
+
+pub fn only_backup(dir: &Path) -> PathBuf {
     let entries = std::fs::read_dir(dir).expect("list the backups").flatten();
     let paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     let is_backup = |path: &&PathBuf| path.join("BACKUP").exists();

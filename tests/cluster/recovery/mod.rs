@@ -16,5 +16,6 @@ pub mod lost_writes;
 pub mod mistakes;
 pub mod offline;
 pub mod operators;
+pub mod post_mortem;
 pub mod rejoin;
 pub mod split_brain;
