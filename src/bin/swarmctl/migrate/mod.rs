@@ -25,6 +25,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Subcommand;
 use swarm_manager::cli::output::{Format, print_json, print_line, print_text};
 use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::note;
 
 use crate::cluster::backup;
 use crate::errors::error_line;
@@ -272,7 +273,7 @@ async fn wait_for<T>(
             "timed out: {reason}; repeat the command to continue"
         );
         if started.elapsed() > REPORT_WAIT_AFTER && reason != last_reason {
-            eprintln!("waiting: {reason}");
+            note!("waiting: {reason}");
             last_reason = reason;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

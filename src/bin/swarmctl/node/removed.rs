@@ -22,6 +22,7 @@ use swarm_manager::api::time;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize};
+use swarm_manager::note;
 use swarm_manager::services::model::remedy::{NodeRef, Remedy};
 
 /// The time that a manager gets to pair with an Engine that was joined by hand.
@@ -272,9 +273,11 @@ async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow
             .iter()
             .filter(|copy| !copy.is_hint && !copy.left_behind)
         {
-            eprintln!(
+            note!(
                 "{}.{} now uses volume {} on the new node. The data on the old node is not copied.",
-                copy.service, volume.slot, volume.name
+                copy.service,
+                volume.slot,
+                volume.name
             );
         }
     }
