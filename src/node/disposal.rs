@@ -7,16 +7,22 @@
 //! | Cause | Raft data | Identity |
 //! |---|---|---|
 //! | `init` has failed | Erased | Erased |
-//! | `join` has failed | Erased | Erased |
-//! | An unfinished join is given up | Erased | Kept |
+//! | `join` has failed | Erased (*) | Erased (*) |
+//! | An unfinished join is given up | Erased (*) | Kept |
 //! | The raft group has removed the member | Quarantined if the disk was rolled back, erased if the join was unfinished, otherwise kept for one of the next two rows | Kept |
 //! | A demotion follows that removal | Erased | Kept |
 //! | No demotion follows it | Quarantined | Kept |
 //! | A demotion whose removal the member has not seen | Quarantined | Kept |
 //! | `swarm-db rejoin` | Quarantined, except the empty stores of an unfinished join | Kept |
 //! | The cluster has removed the node | Quarantined | Quarantined |
-//! | `leave` | Erased | Erased |
+//! | `leave`, after any demotion | None is left (*) | Erased (*) |
 //! | `leave --force` | Quarantined | Quarantined with raft data or if it is locked, otherwise erased |
+//!
+//! (*) If the disk contradicts the cause, because it has the data of a member that has caught up, the
+//! state is quarantined instead.
+//!
+//! Two promises follow. Data that has caught up is erased only after a confirmed demotion or a
+//! failed `init`. Data that was rolled back is never erased, but stays until newer copies displace it.
 //!
 //! A needless copy is not harmless: it displaces the oldest of the three that are kept, and leaves
 //! the cluster's keys on a worker's disk. Data that is known to be redundant is therefore erased.
@@ -24,11 +30,12 @@
 //! A salvage gives up nothing. It puts other data in place, and keeps every copy. All functions
 //! block.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::locked::is_locked;
 use crate::identity::NodeKey;
 use crate::storage::backup::mirror;
+use crate::storage::dir::files::children;
 use crate::storage::dir::quarantine::{self, Scope};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
@@ -86,38 +93,56 @@ enum Stores {
     Absent,
     /// The stores exist, but have never received an entry.
     Empty,
-    /// The stores have entries, or cannot be read.
+    /// The watermark shows that the stores have entries.
     Used,
+    /// The stores have no readable watermark, and may have entries.
+    Unknown,
 }
 
 impl DiskFacts {
     /// Reads the facts. A fact that is unreadable gets the value that keeps the data.
     fn read(dir: &StateDir) -> DiskFacts {
-        let stores = if !dir.has_raft_data() {
-            Stores::Absent
-        } else if has_empty_stores(dir) {
-            Stores::Empty
-        } else {
-            Stores::Used
-        };
         DiskFacts {
-            stores,
+            stores: Stores::read(dir),
             is_joining: Marker::JoinPending.is_set(dir).unwrap_or(false),
             is_locked: is_locked(dir),
         }
     }
+
+    /// Returns whether the data may be that of a member which was part of a quorum.
+    fn may_have_caught_up(self) -> bool {
+        matches!(self.stores, Stores::Used | Stores::Unknown) && !self.is_joining
+    }
 }
 
-/// Returns whether the stores have never received an entry. Those of a refused start have no
-/// watermark, so they can be told from damaged ones only if the node is not locked.
-fn has_empty_stores(dir: &StateDir) -> bool {
-    match WatermarkFile::read(&dir.raft_watermark()) {
-        Ok(watermark) => watermark.last.index == 0,
-        Err(_) => {
+impl Stores {
+    fn read(dir: &StateDir) -> Stores {
+        // A log or a database is worth a salvage even without the small files that mark raft data.
+        if !dir.has_raft_data() && !contains_file(&dir.raft_log()) && !contains_file(&dir.raft_db())
+        {
+            return Stores::Absent;
+        }
+
+        // The stores of a refused start have no watermark, so they can be told from damaged ones
+        // only if the node is not locked.
+        let is_empty = || {
             let ring = NodeKey::read(dir, &[]).and_then(|key| key.ring());
             ring.is_ok_and(|ring| holds_no_entry(dir, &ring))
+        };
+        match WatermarkFile::read(&dir.raft_watermark()) {
+            Ok(watermark) if watermark.last.index == 0 => Stores::Empty,
+            Ok(_) => Stores::Used,
+            Err(_) if is_empty() => Stores::Empty,
+            Err(_) => Stores::Unknown,
         }
     }
+}
+
+/// Returns whether `path` is a file, has one below it, or is unreadable. Directories do not count,
+/// because links and mount points stay when their data has moved away.
+fn contains_file(path: &Path) -> bool {
+    let has_file = |paths: Vec<PathBuf>| paths.iter().any(|child| contains_file(child));
+    path.is_file() || children(path).map_or(true, has_file)
 }
 
 /// The fate of a node's state.
@@ -136,18 +161,22 @@ enum Disposal {
 /// Decides what becomes of the state; see the module's table.
 fn choose(cause: Cause, disk: DiskFacts) -> Disposal {
     match cause {
-        Cause::FailedInit | Cause::FailedJoin | Cause::Left { is_forced: false } => {
-            Disposal::Erase(Scope::Node)
-        }
-        Cause::NodeRemoved => Disposal::Quarantine(Scope::Node),
-        // A lost unlock key may be found later.
-        Cause::Left { is_forced: true } if disk.stores != Stores::Absent || disk.is_locked => {
+        // The directory had no node before a failed join, so stores without a watermark are the
+        // remains of that start.
+        Cause::FailedJoin if disk.stores == Stores::Used && !disk.is_joining => {
             Disposal::QuarantineAndReset
         }
-        Cause::Left { is_forced: true } => Disposal::Erase(Scope::Node),
+        Cause::FailedInit | Cause::FailedJoin => Disposal::Erase(Scope::Node),
+        Cause::NodeRemoved => Disposal::Quarantine(Scope::Node),
+        // A lost unlock key may be found later.
+        Cause::Left { is_forced: true } if disk.is_locked => Disposal::QuarantineAndReset,
+        // Without force, data is left only if the demotion has failed to quarantine it.
+        Cause::Left { .. } if disk.stores != Stores::Absent => Disposal::QuarantineAndReset,
+        Cause::Left { .. } => Disposal::Erase(Scope::Node),
 
         // The other causes concern only the raft data.
         _ if disk.stores == Stores::Absent => Disposal::Keep,
+        Cause::JoinAbandoned if disk.may_have_caught_up() => Disposal::Quarantine(Scope::RaftData),
         Cause::JoinAbandoned | Cause::Demoted { is_confirmed: true } => {
             Disposal::Erase(Scope::RaftData)
         }
@@ -192,4 +221,136 @@ pub fn give_up(dir: &StateDir, cause: Cause) -> Result<Option<PathBuf>, StateDir
         Disposal::Keep | Disposal::Quarantine(_) | Disposal::QuarantineBesideOthers => {}
     }
     Ok(copy)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::storage::dir::safety::PendingJoin;
+    use crate::storage::log::{LogPosition, Watermark};
+
+    /// A file that stands for the member's writes, and the key that opens them.
+    const FILES: [&str; 2] = ["raft/log/1", "certificates/key"];
+
+    fn all_causes() -> Vec<Cause> {
+        let mut causes = vec![
+            Cause::FailedInit,
+            Cause::FailedJoin,
+            Cause::JoinAbandoned,
+            Cause::StillManager,
+            Cause::NodeRemoved,
+        ];
+        for flag in [false, true] {
+            causes.extend([
+                Cause::MemberRemoved {
+                    is_rolled_back: flag,
+                },
+                Cause::Demoted { is_confirmed: flag },
+                Cause::Rejoin { was_joining: flag },
+                Cause::Left { is_forced: flag },
+            ]);
+        }
+        causes
+    }
+
+    /// Returns the directory of a member that has caught up.
+    fn member() -> (tempfile::TempDir, StateDir) {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        for name in FILES {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, name).unwrap();
+        }
+        let watermark = Watermark {
+            last: LogPosition { term: 1, index: 7 },
+            hard_state_term: 1,
+        };
+        WatermarkFile::create(&dir.raft_watermark(), watermark).unwrap();
+        (temp, dir)
+    }
+
+    /// Returns whether the writes and their key are together, in place or in a copy.
+    fn has_writes(dir: &StateDir) -> bool {
+        let mut places = quarantine::list(&dir.quarantine()).unwrap();
+        places.push(dir.path().to_owned());
+        let is_complete = |place: &PathBuf| FILES.iter().all(|name| place.join(name).exists());
+        places.iter().any(is_complete)
+    }
+
+    #[test]
+    fn data_that_has_caught_up_is_erased_only_after_a_confirmed_demotion_or_a_failed_init() {
+        let erases = |cause: &Cause| {
+            let (_temp, dir) = member();
+            give_up(&dir, *cause).unwrap();
+            !has_writes(&dir)
+        };
+        assert_eq!(
+            Vec::from_iter(all_causes().into_iter().filter(erases)),
+            [Cause::FailedInit, Cause::Demoted { is_confirmed: true }]
+        );
+    }
+
+    #[test]
+    fn rolled_back_data_survives_whatever_follows_the_removal() {
+        for is_joining in [false, true] {
+            for cause in all_causes() {
+                let (_temp, dir) = member();
+                if is_joining {
+                    PendingJoin::default().write(&dir).unwrap();
+                }
+
+                give_up(
+                    &dir,
+                    Cause::MemberRemoved {
+                        is_rolled_back: true,
+                    },
+                )
+                .unwrap();
+                give_up(&dir, cause).unwrap();
+                assert!(has_writes(&dir), "{cause:?}, joining: {is_joining}");
+            }
+        }
+    }
+
+    #[test]
+    fn log_without_its_watermark_is_quarantined_by_a_leave() {
+        for is_forced in [false, true] {
+            let (_temp, dir) = member();
+            fs::remove_file(dir.raft_watermark()).unwrap();
+
+            assert!(give_up(&dir, Cause::Left { is_forced }).unwrap().is_some());
+            assert!(has_writes(&dir) && !dir.certificates().exists());
+        }
+    }
+
+    #[test]
+    fn unfinished_join_leaves_no_copy() {
+        let removed = Cause::MemberRemoved {
+            is_rolled_back: false,
+        };
+        for cause in [Cause::FailedJoin, Cause::JoinAbandoned, removed] {
+            let (_temp, dir) = member();
+            PendingJoin::default().write(&dir).unwrap();
+
+            assert_eq!(give_up(&dir, cause).unwrap(), None, "{cause:?}");
+            assert!(!has_writes(&dir), "{cause:?}");
+        }
+    }
+
+    /// A worker gives up its raft data at every start, and each copy would displace another.
+    #[test]
+    fn directories_that_stay_after_a_move_are_no_data() {
+        let (_temp, dir) = member();
+        let disk = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(disk.path(), dir.raft_log().join("linked")).unwrap();
+
+        let cause = Cause::Demoted {
+            is_confirmed: false,
+        };
+        assert!(give_up(&dir, cause).unwrap().is_some());
+        assert_eq!(give_up(&dir, cause).unwrap(), None);
+    }
 }
