@@ -242,8 +242,12 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
     }
 
     let target = prepare_target(parent, path)?;
-    let renamed = !has_link_or_mount(path)? && fs::rename(path, &target).is_ok();
-    if renamed {
+    if is_hard_link(path, &target) {
+        // On btrfs, a power cut during a move can leave the file with both names. A rename would
+        // then do nothing, and a copy would empty the file.
+        files::sync_directory(parent)?;
+        fs::remove_file(path)?;
+    } else if !has_link_or_mount(path)? && fs::rename(path, &target).is_ok() {
         files::sync_directory(parent)?;
     } else if path.is_dir() {
         for child in children(path)? {
@@ -258,6 +262,14 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
     }
 
     files::sync_directory(files::parent_of(path))
+}
+
+/// Returns whether `a` and `b` are two names of one file.
+fn is_hard_link(a: &Path, b: &Path) -> bool {
+    let (Ok(a), Ok(b)) = (a.symlink_metadata(), b.symlink_metadata()) else {
+        return false;
+    };
+    a.is_file() && a.nlink() > 1 && (a.dev(), a.ino()) == (b.dev(), b.ino())
 }
 
 /// Creates the directory `parent` and returns `parent/<file name of path>`.
@@ -377,6 +389,23 @@ mod tests {
         resume(&dir).unwrap();
         assert_complete(&dir.quarantine().join("raft-1.0Z"));
         assert!(!dir.raft().exists());
+    }
+
+    #[test]
+    fn move_that_has_left_files_with_both_names_is_resumed() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        populate(&dir);
+        let partial = dir.quarantine().join("node-1.0Z.partial");
+        for name in FILES {
+            let target = partial.join(name);
+            fs::create_dir_all(files::parent_of(&target)).unwrap();
+            fs::hard_link(dir.path().join(name), target).unwrap();
+        }
+
+        resume(&dir).unwrap();
+        assert_complete(&dir.quarantine().join("raft-1.0Z"));
+        assert!(!dir.raft().exists() && !dir.certificates().exists());
     }
 
     #[test]

@@ -190,6 +190,29 @@ async fn damaged_data_in_place_comes_before_a_quarantined_copy() {
     assert_contains(&salvage(&node), &format!("kept in {}", copy.display()));
 }
 
+/// This is what a power cut can leave on btrfs, while a salvage moves its original.
+#[tokio::test(flavor = "multi_thread")]
+async fn salvage_completes_after_a_move_has_left_a_file_with_both_names() {
+    let mut nodes = start_managers(1);
+    create_config(&nodes[0], "acknowledged").await;
+    let mut node = nodes.remove(0);
+    node.stop();
+
+    let dir = node.state_dir();
+    let partial = dir.join("quarantine/raft-2001-01-01T000000.0Z.partial");
+    std::fs::create_dir_all(partial.join("raft")).unwrap();
+    std::fs::create_dir_all(dir.join("safety")).unwrap();
+    std::fs::write(dir.join("safety/join-pending"), "").unwrap();
+    std::fs::remove_dir_all(dir.join("raft/log")).unwrap();
+    std::fs::rename(dir.join("raft/db"), partial.join("raft/db")).unwrap();
+    std::fs::hard_link(dir.join("raft/MARK"), partial.join("raft/MARK")).unwrap();
+
+    salvage(&node);
+    set_flags(&mut node, &[FORCE]);
+    node.start_and_wait_ready();
+    wait_config(&node, "acknowledged");
+}
+
 mod counted {
     use super::*;
 
