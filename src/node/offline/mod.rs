@@ -5,6 +5,7 @@
 //! functions block.
 
 pub mod backup;
+mod newer_backup;
 pub mod node_files;
 mod source;
 
@@ -28,7 +29,7 @@ use crate::raft::replay_until;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::files::{children, remove_directory};
 use crate::storage::dir::quarantine;
-use crate::storage::dir::remedy::{PACKAGED_DIR, Remedy};
+use crate::storage::dir::remedy::{PACKAGED_DIR, Remedy, shell_word};
 use crate::storage::dir::safety::{Marker, PendingJoin};
 use crate::storage::dir::state_dir::{StateDir, create_dir};
 use crate::storage::inspect::Inspection;
@@ -105,6 +106,8 @@ pub fn rejoin(path: &Path, join_addr: Option<&str>) -> anyhow::Result<Rejoin> {
 
 /// The outcome of [`salvage()`].
 pub struct Salvage {
+    /// The node's state directory.
+    pub state_dir: PathBuf,
     /// The directory that was read. It is unchanged, and now in `quarantine/`.
     pub original: PathBuf,
     pub report: Report,
@@ -114,11 +117,18 @@ pub struct Salvage {
 /// Replaces a node's raft data with what is readable of it, as if restored from a backup. A node
 /// that has given up its data, or has not caught up since, uses its newest quarantined copy. The
 /// module `source` has the rules.
+///
+/// If a backup is newer than that copy, the salvage is refused, unless `path` names the copy itself
+/// instead of the state directory.
 pub fn salvage(
     path: &Path,
     keys: &[UnlockKey],
     passphrases: &CaPassphrases,
 ) -> anyhow::Result<Salvage> {
+    let node_of_copy = quarantine::node_of_copy(path);
+    let named_copy = node_of_copy.is_some().then_some(path);
+    let path = node_of_copy.as_deref().unwrap_or(path);
+
     reject_links(path)?;
     let (dir, own) = open(path)?;
     let source = source::choose(&dir, own.as_ref(), keys)?;
@@ -126,6 +136,16 @@ pub fn salvage(
         Source::InPlace => None,
         Source::Quarantined(copy) => Some(copy),
     };
+    if let Some(named) = named_copy {
+        ensure!(
+            copy.is_some_and(|copy| copy.path().file_name() == named.file_name()),
+            "{} is a quarantined copy, and not the newest data of its node; name the state \
+             directory, {}",
+            named.display(),
+            path.display()
+        );
+    }
+
     let is_manager = own
         .as_ref()
         .is_some_and(|own| own.role == Some(Role::Manager));
@@ -133,25 +153,44 @@ pub fn salvage(
         bail!("the raft data is intact, so there is nothing to salvage; start swarmd");
     }
 
+    let mut doubts = Vec::new();
+    if let Some(copy) = copy.filter(|_| named_copy.is_none()) {
+        let search = newer_backup::find(&dir, copy, &data_keys(copy, keys)?);
+        if let Some(backup) = search.backup {
+            bail!(advise_restore(path, &dir, copy, &backup.path));
+        }
+        doubts = search.failures;
+    }
+
     // Build and verify the result in a staging directory before it replaces any data.
     let staging = dir.quarantine().join(STAGING_DIR);
     let remove_staging = || remove_directory(&staging).context("cannot remove partial data");
     remove_staging()?;
-    let result = rebuild(copy.unwrap_or(&dir), &staging, keys, passphrases).and_then(|report| {
-        let salvaged = StateDir::open(&staging)?;
-        verify(&salvaged, keys)?;
-        let preview = preview(&salvaged, keys)?;
+    let result =
+        rebuild(copy.unwrap_or(&dir), &staging, keys, passphrases).and_then(|mut report| {
+            report.doubts.extend(doubts);
+            report.losses.extend(copy.map(|copy| {
+                format!(
+                    "any writes after those in the quarantined copy{}",
+                    source::describe_age(copy)
+                )
+            }));
 
-        // The salvaged data needs a forced recovery, even if that flag has been used before.
-        Marker::ForceFlagUsed.clear(&dir)?;
-        let replaced = quarantine::replace(&dir, &salvaged)?;
-        let original = copy.map(|copy| copy.path().to_owned()).or(replaced);
-        Ok(Salvage {
-            original: original.unwrap_or_default(),
-            report,
-            preview,
-        })
-    });
+            let salvaged = StateDir::open(&staging)?;
+            verify(&salvaged, keys)?;
+            let preview = preview(&salvaged, keys)?;
+
+            // The salvaged data needs a forced recovery, even if that flag has been used before.
+            Marker::ForceFlagUsed.clear(&dir)?;
+            let replaced = quarantine::replace(&dir, &salvaged)?;
+            let original = copy.map(|copy| copy.path().to_owned()).or(replaced);
+            Ok(Salvage {
+                state_dir: path.to_owned(),
+                original: original.unwrap_or_default(),
+                report,
+                preview,
+            })
+        });
 
     remove_staging()?;
 
@@ -163,6 +202,30 @@ pub fn salvage(
         let alternatives = source::describe_alternatives(&dir, own.as_ref(), keys, &source);
         anyhow!("{error}{alternatives}")
     })
+}
+
+/// Tells how to restore `backup`, and how to take the older `copy` all the same. `path` is the
+/// operator's name for `dir`.
+fn advise_restore(path: &Path, dir: &StateDir, copy: &StateDir, backup: &Path) -> String {
+    let word = |path: &Path| shell_word(&path.to_string_lossy());
+    let name = copy.path().file_name().unwrap_or_default();
+    let copy_path = path.join("quarantine").join(name);
+    let mut aside = dir.path().as_os_str().to_owned();
+    aside.push(".before-restore");
+
+    format!(
+        "this node has only a quarantined copy{age}, and the backup {shown} is newer (raft data \
+         unchanged). To restore that backup, move the state directory aside with `mv -T {state} \
+         {aside}` (of a mount point, move the contents), and run `swarm-db restore {backup} \
+         {state}`. To take the copy all the same, and lose the later writes, run `swarm-db salvage \
+         {copy}`",
+        age = source::describe_age(copy),
+        shown = backup.display(),
+        state = word(dir.path()),
+        aside = word(Path::new(&aside)),
+        backup = word(backup),
+        copy = word(&copy_path),
+    )
 }
 
 /// Fails if `root` contains a symbolic link or a special file. A salvage reads, moves and overwrites

@@ -104,7 +104,7 @@ fn describe_backups(dir: &StateDir) -> String {
     format!(" (look for backups in {})", names.join(", "))
 }
 
-fn describe_age(copy: &StateDir) -> String {
+pub(super) fn describe_age(copy: &StateDir) -> String {
     let Some(age) = last_write(copy).and_then(|time| time.elapsed().ok()) else {
         return ", of unknown age".to_owned();
     };

@@ -30,7 +30,7 @@ use crate::storage::external::file::{self, ExternalFile};
 use crate::storage::external::workers::{Job, Worker, Workers};
 
 /// The name of the mirror's parent in the swarm directory. The package's `postrm` has it too.
-const DIRECTORY: &str = "swarmd-backup";
+pub(crate) const DIRECTORY: &str = "swarmd-backup";
 
 /// Returns the mirror in a swarm directory, which may be damaged. If archives were unpacked on top
 /// of each other, returns the newest.

@@ -120,6 +120,14 @@ pub(crate) fn is_quarantined_copy(path: &Path) -> bool {
     time_of(&fs::canonicalize(path).unwrap_or_default()).is_some()
 }
 
+/// Returns the state directory that has the copy at `path`, or `None` if `path` is no copy in a
+/// quarantine directory. Follows no link, because that directory may be one.
+pub(crate) fn node_of_copy(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let parent = path.parent().filter(|it| it.ends_with("quarantine"))?;
+    time_of(&path).and(parent.parent()).map(Path::to_owned)
+}
+
 /// Returns the copies in the quarantine directory `root`, newest first.
 pub(crate) fn list(root: &Path) -> Result<Vec<PathBuf>, StateDirError> {
     let mut copies = children(root).map_err(|error| StateDirError::read(root, error))?;

@@ -86,6 +86,20 @@ async fn killed_rejoin_keeps_one_whole_copy() {
     assert_eq!(copies_with_the_write(&nodes[2]), 1);
 }
 
+/// Asserts that the report of a salvage is that of an intact quarantined copy.
+#[track_caller]
+pub(super) fn assert_only_later_writes_are_lost(report: &str) {
+    assert_contains(
+        report,
+        "Lost: any writes after those in the quarantined copy, last written about",
+    );
+    assert_eq!(report.matches("Lost: ").count(), 1, "{report}");
+    assert!(
+        !report.contains("Check: ") && !report.contains("Nothing is known"),
+        "{report}"
+    );
+}
+
 /// Returns a manager that has given up its data, has lost the other two, and was then refused a
 /// forced recovery. That start has left empty stores.
 async fn refused_after_rejoin() -> Swarmd {
@@ -112,7 +126,7 @@ async fn stores_of_a_refused_start_neither_hide_nor_displace_the_quarantined_cop
     }
     assert_eq!(quarantined_copies(&node).len(), 1);
 
-    assert_contains(&salvage(&node), "Nothing is known to be lost");
+    assert_only_later_writes_are_lost(&salvage(&node));
     node.start_and_wait_for_socket();
     wait_config(&node, "acknowledged");
 }
@@ -139,7 +153,7 @@ async fn repeated_rejoins_of_a_locked_manager_keep_its_complete_copy() {
     let mut swarm_db = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     swarm_db.arg("salvage").arg(node.state_dir());
     let report = stdout(swarm_db.args([key_flag, key_file]).output().unwrap());
-    assert_contains(&report.unwrap(), "Nothing is known to be lost");
+    assert_only_later_writes_are_lost(&report.unwrap());
     node.start_and_wait_for_socket();
     wait_config(&node, "acknowledged");
 }
@@ -187,6 +201,10 @@ async fn damaged_data_in_place_comes_before_a_quarantined_copy() {
     assert_contains(&refusal, "cannot read the quarantined copy");
     std::fs::write(&certificate, content).unwrap();
 
+    // The backup is of a later epoch than the copy.
+    let refusal = failure_stderr(&swarm_db("salvage", &[&node.state_dir()]));
+    assert_contains(&refusal, &format!("{} is newer", backup.display()));
+    std::fs::remove_dir_all(backup).unwrap();
     assert_contains(&salvage(&node), &format!("kept in {}", copy.display()));
 }
 

@@ -247,6 +247,64 @@ async fn raft_data_beside_a_worker_certificate_is_salvaged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn salvage_does_not_prefer_an_old_copy_to_a_newer_backup() {
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "early").await;
+    wait_config(&nodes[2], "early");
+    nodes[2].stop();
+    rejoin(&nodes[2], None);
+    nodes[2].start_and_wait_for_socket();
+    wait_converged(&nodes);
+    create_config(&nodes[0], "later").await;
+    wait_config(&nodes[2], "later");
+    let backup = back_up(&nodes[2]);
+    kill_together(&mut nodes);
+
+    let mut node = nodes.remove(2);
+    std::fs::remove_dir_all(node.state_dir().join("raft")).unwrap();
+    set_flags(&mut node, &[FORCE]);
+    assert_contains(&node.start_expecting_failure(), "swarm-db salvage");
+    let refuse = |node: &Swarmd| {
+        let files = || {
+            let mut files = read_files(&node.state_dir());
+            files.remove(&node.state_dir().join("LOCK"));
+            files
+        };
+        let before = files();
+        let refusal = failure_stderr(&swarm_db("salvage", &[&node.state_dir()]));
+        assert_contains(&refusal, &format!("{} is newer", backup.display()));
+        assert!(files() == before, "{refusal}");
+        refusal
+    };
+
+    // The operator insists on the copy.
+    let mut other = clone_node(&node);
+    let report = follow(&other, &refuse(&other), "swarm-db salvage");
+    super::interrupted::assert_only_later_writes_are_lost(&report);
+    assert_contains(
+        &report,
+        &format!("--state-dir {} ", other.state_dir().display()),
+    );
+    set_flags(&mut other, &[FORCE]);
+    other.start_and_wait_for_socket();
+    wait_config(&other, "early");
+    assert_eq!(config_count(&other).await, 1);
+    other.stop();
+
+    // Naming a copy never replaces newer data.
+    for copy in quarantined_copies(&other) {
+        let refusal = failure_stderr(&swarm_db("salvage", &[&copy]));
+        assert_contains(&refusal, "not the newest data");
+    }
+
+    let refusal = refuse(&node);
+    follow(&node, &refusal, "mv ");
+    follow(&node, &refusal, "swarm-db restore");
+    node.start_and_wait_for_socket();
+    wait_config(&node, "later");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn salvage_says_what_is_lost_and_keeps_the_original() {
     let mut node = Swarmd::start(&[]);
     node.compact_often().await;
@@ -394,7 +452,7 @@ async fn recovery_command_on_the_wrong_node_changes_nothing() {
         manager.wait_line("join attempt failed");
         manager.kill();
     }
-    assert_contains(&salvage(&manager), "Nothing is known to be lost");
+    super::interrupted::assert_only_later_writes_are_lost(&salvage(&manager));
     set_flags(&mut manager, &[FORCE]);
     manager.start_and_wait_ready();
     wait_config(&manager, "acknowledged");

@@ -33,7 +33,7 @@ pub struct RejoinArgs {
 #[command(after_help = "\
 Use this only if no other manager is left. The result starts like a restored backup, and the
 original is kept in the quarantine directory. A node that has given up its data is rebuilt from its
-newest quarantined copy.
+newest quarantined copy. If a backup is newer than that copy, nothing changes unless DIR is the copy.
 
 A damaged backup is never changed. Its readable parts become a new backup in $TMPDIR, which needs
 four times its size. An encrypted backup needs its passphrase in $SWARM_BACKUP_PASSPHRASE.")]
@@ -74,7 +74,7 @@ pub fn salvage(args: &SalvageArgs) -> anyhow::Result<Outcome> {
         salvage.report,
         salvage.preview,
         salvage.original.display(),
-        Remedy::StartRestored.advice(&args.dir)
+        Remedy::StartRestored.advice(&salvage.state_dir)
     ))?;
     Ok(Outcome::Success)
 }
