@@ -1,6 +1,7 @@
 //! The mount table of a process. Reading it makes no call to any of its file systems.
 
 use std::fs;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 /// The types of shares. That of FUSE may have a suffix, as in `fuse.sshfs`.
@@ -11,6 +12,11 @@ const SHARE_TYPES: [&str; 9] = [
 /// A mounted file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mount {
+    /// The kernel's ID of the mount, which it reuses after an unmount.
+    pub id: u64,
+    /// The device number, such as `8:1`. All mounts of one file system have the same, even those of
+    /// different btrfs subvolumes. It may change with a reboot.
+    pub device: String,
     pub point: PathBuf,
     /// The directory of the file system that appears at `point`. It is `/`, unless the mount shows
     /// only a part, as a bind mount may.
@@ -40,12 +46,17 @@ pub(crate) fn parse(table: &str) -> Vec<Mount> {
 }
 
 fn parse_line(line: &str) -> Option<Mount> {
-    let mut fields = line.split(' ').skip(3);
+    let mut fields = line.split(' ');
+    let id = fields.next()?.parse().ok()?;
+    // The ID of the parent comes first.
+    let device = fields.nth(1)?.to_owned();
     let root = unescape(fields.next()?);
     let point = unescape(fields.next()?);
     // A dash ends the optional fields, and the type follows.
     let fs_type = fields.skip_while(|field| *field != "-").nth(1)?.to_owned();
     Some(Mount {
+        id,
+        device,
         point,
         root,
         fs_type,
@@ -60,6 +71,13 @@ fn unescape(field: &str) -> PathBuf {
         .replace(r"\012", "\n")
         .replace(r"\134", "\\");
     PathBuf::from(path)
+}
+
+/// Returns the ID of the mount through which `file` was opened. See proc_pid_fdinfo(5).
+pub(crate) fn mount_id(file: BorrowedFd<'_>) -> Option<u64> {
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
+    id.trim().parse().ok()
 }
 
 /// Returns the mount whose point is the nearest at or above the absolute `path`. Links in `path`

@@ -60,6 +60,13 @@ impl Storage {
         assert!(mount.status().unwrap().success());
     }
 
+    /// Does what systemd does for `ReadWritePaths=`.
+    fn bind_mount_point_to_itself(&self) {
+        let mut mount = Command::new("mount");
+        mount.arg("--bind").args([&self.mount_point; 2]);
+        assert!(mount.status().unwrap().success());
+    }
+
     fn unmount(&self) {
         let mut umount = Command::new("umount");
         let _ = umount.arg("--lazy").arg(&self.mount_point).output();
@@ -244,16 +251,67 @@ fn bind_mount_of_the_empty_mount_point_gets_no_backup() {
     node.ctl(&["backup", "create"]);
     node.stop();
 
-    // This is what systemd does for `ReadWritePaths=`.
     storage.unmount();
-    let mut mount = Command::new("mount");
-    mount.arg("--bind").args([&storage.mount_point; 2]);
-    assert!(mount.status().unwrap().success());
+    storage.bind_mount_point_to_itself();
 
     node.start_and_wait_ready();
     let refusal = failure_stderr(&node.ctl_output(&["backup", "create"]));
     assert_contains(&refusal, &storage.error());
     storage.assert_mount_point_is_empty();
+    node.stop();
+}
+
+#[test]
+fn directory_that_was_bound_to_itself_needs_no_mount() {
+    let Some(storage) = Storage::new(Kind::Disk) else {
+        return;
+    };
+    storage.bind_mount_point_to_itself();
+    let mut node = Swarmd::start(&["--backup-dir", text(&storage.mount_point)]);
+    node.ctl(&["backup", "create"]);
+    node.stop();
+
+    storage.unmount();
+    node.start_and_wait_ready();
+    node.ctl(&["backup", "create"]);
+    node.stop();
+}
+
+#[test]
+fn disk_under_a_missing_share_gets_no_backup() {
+    let Some(storage) = Storage::new(Kind::Share) else {
+        return;
+    };
+    let _partition = SmallDisk::mount(&storage.mount_point, "2g").unwrap();
+    storage.mount();
+    let mut node = Swarmd::start(&["--backup-dir", text(&storage.mount_point)]);
+    node.ctl(&["backup", "create"]);
+    node.stop();
+
+    storage.unmount();
+    node.start_and_wait_ready();
+    let refusal = failure_stderr(&node.ctl_output(&["backup", "create"]));
+    assert_contains(&refusal, &storage.error());
+    storage.assert_mount_point_is_empty();
+    node.stop();
+}
+
+/// The mount table still lists such a share, as after a boot that mounts in the wrong order.
+#[test]
+fn share_that_a_later_mount_hides_counts_as_missing() {
+    let Some(storage) = Storage::new(Kind::Share) else {
+        return;
+    };
+    storage.mount();
+    let mut node = Swarmd::start(&["--backup-dir", text(&storage.mount_point)]);
+    node.ctl(&["backup", "create"]);
+    node.stop();
+
+    let _cover = SmallDisk::mount(storage.mount_point.parent().unwrap(), "2g").unwrap();
+    node.start_and_wait_ready();
+    let refusal = failure_stderr(&node.ctl_output(&["backup", "create"]));
+    assert_contains(&refusal, &storage.error());
+    assert!(!storage.mount_point.exists());
     node.stop();
 }
 
