@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use aws_lc_rs::agreement;
 use const_oid::ObjectIdentifier;
 use const_oid::db::rfc5912;
 use der::asn1::{BitStringRef, OctetStringRef};
@@ -18,9 +19,16 @@ use zeroize::Zeroizing;
 
 use super::pem::{self, Block};
 
-/// Returns a key's PEM block, skipping the redundant one that some tools write before a SEC1 key.
+/// The remedy for a user's key file that has a password.
+pub(crate) const DECRYPT_ADVICE: &str =
+    "remove its password with `openssl pkey -in FILE -out NEW_FILE`";
+/// The first byte of a point whose coordinates are both given (SEC 1, section 2.3.3).
+const UNCOMPRESSED_POINT: u8 = 4;
+
+/// Returns a key's PEM block. Some tools write the key's curve or its certificate before it.
 pub(crate) fn find_key_block(text: &[u8]) -> Option<Block> {
-    pem::blocks(text).find(|block| block.label != "EC PARAMETERS")
+    pem::blocks(text)
+        .find(|block| block.label != "EC PARAMETERS" && block.label != pem::CERTIFICATE)
 }
 
 /// An invalid or unusable private key.
@@ -103,7 +111,8 @@ enum Material<'a> {
     Ec {
         curve: ObjectIdentifier,
         private: &'a [u8],
-        public: &'a [u8],
+        /// `None` if the key lacks this optional part, or has it in a compressed form.
+        public: Option<&'a [u8]>,
     },
     Rsa {
         pkcs1: &'a [u8],
@@ -152,7 +161,12 @@ impl PrivateKey {
     /// Parses an unencrypted PEM key.
     pub(crate) fn from_pem(text: &[u8]) -> Result<PrivateKey, KeyError> {
         let block = find_key_block(text).ok_or(KeyError::NotPem)?;
-        PrivateKey::from_der(&block.der)
+        let is_encrypted =
+            block.label.starts_with("ENCRYPTED") || block.header("DEK-Info").is_some();
+        match PrivateKey::from_der(&block.der) {
+            Err(_) if is_encrypted => Err(KeyError::Encrypted),
+            result => result,
+        }
     }
 
     pub(crate) fn form(&self) -> KeyForm {
@@ -213,7 +227,11 @@ impl PrivateKey {
     pub fn public_key_info(&self) -> Result<Vec<u8>, KeyError> {
         let material = self.material()?;
         let public = match material {
-            Material::Ec { public, .. } => public.to_vec(),
+            Material::Ec {
+                public: Some(public),
+                ..
+            } => public.to_vec(),
+            Material::Ec { curve, private, .. } => derive_public(curve, private)?,
             Material::Rsa { pkcs1 } => {
                 let pair = RsaKeyPair::from_der(pkcs1).map_err(|_| KeyError::Malformed)?;
                 pair.public_key().as_ref().to_vec()
@@ -238,8 +256,11 @@ impl PrivateKey {
             Material::Ec {
                 curve,
                 private,
-                public,
+                public: Some(public),
             } => SigningKey::ec(curve, private, public),
+            Material::Ec { curve, private, .. } => {
+                SigningKey::ec(curve, private, &derive_public(curve, private)?)
+            }
             Material::Rsa { pkcs1 } => SigningKey::rsa(pkcs1),
         }
     }
@@ -272,13 +293,43 @@ impl PrivateKey {
         let public = key
             .public_key
             .and_then(|bits| bits.as_bytes())
-            .ok_or_else(|| KeyError::Unsupported("missing public key".into()))?;
+            .filter(|point| point.first() == Some(&UNCOMPRESSED_POINT));
         Ok(Material::Ec {
             curve,
             private: key.private_key.as_bytes(),
             public,
         })
     }
+}
+
+/// Computes the public point of an EC key. Java's keytool, for one, does not save it.
+fn derive_public(curve: ObjectIdentifier, private: &[u8]) -> Result<Vec<u8>, KeyError> {
+    let algorithm = match curve {
+        rfc5912::SECP_256_R_1 => &agreement::ECDH_P256,
+        rfc5912::SECP_384_R_1 => &agreement::ECDH_P384,
+        other => return Err(unsupported_curve(other)),
+    };
+    let key = agreement::PrivateKey::from_private_key(algorithm, &full_scalar(curve, private))
+        .map_err(|_| KeyError::Malformed)?;
+    let public = key.compute_public_key().map_err(|_| KeyError::Crypto)?;
+    Ok(public.as_ref().to_vec())
+}
+
+/// Returns the private part of an EC key with the length of its curve. Some tools write it as a
+/// number, which may lack leading zeros or have one more.
+fn full_scalar(curve: ObjectIdentifier, private: &[u8]) -> Zeroizing<Vec<u8>> {
+    let length: usize = match curve {
+        rfc5912::SECP_384_R_1 => 48,
+        _ => 32,
+    };
+    let zeros = private.iter().take_while(|byte| **byte == 0).count();
+    let digits = &private[zeros..];
+    let padding = vec![0; length.saturating_sub(digits.len())];
+    Zeroizing::new([padding.as_slice(), digits].concat())
+}
+
+fn unsupported_curve(curve: ObjectIdentifier) -> KeyError {
+    KeyError::Unsupported(format!("curve {}; use P-256 or P-384", curve_name(curve)))
 }
 
 /// Returns the NIST name of a curve, or its OID.
@@ -313,18 +364,18 @@ impl SigningKey {
                 &signature::ECDSA_P384_SHA384_ASN1_SIGNING,
                 rfc5912::ECDSA_WITH_SHA_384,
             ),
-            other => {
-                let name = curve_name(other);
-                return Err(KeyError::Unsupported(format!(
-                    "curve {name}; use P-256 or P-384"
-                )));
-            }
+            other => return Err(unsupported_curve(other)),
         };
 
+        let private = full_scalar(curve, private);
         let random = SystemRandom::new();
-        let pair =
-            EcdsaKeyPair::from_private_key_and_public_key(ring_algorithm, private, public, &random)
-                .map_err(|_| KeyError::Malformed)?;
+        let pair = EcdsaKeyPair::from_private_key_and_public_key(
+            ring_algorithm,
+            &private,
+            public,
+            &random,
+        )
+        .map_err(|_| KeyError::Malformed)?;
         Ok(SigningKey {
             pair: SigningPair::Ec(pair),
             algorithm,
@@ -605,7 +656,6 @@ mod tests {
     fn incomplete_or_unknown_key_is_rejected() {
         let sec1 = PrivateKey::generate().unwrap().to_traditional().unwrap();
         let intact = || EcPrivateKey::from_der(sec1.der()).unwrap();
-        let no_public_key = KeyError::Unsupported("missing public key".into());
         for (row, key, expected) in [
             (
                 "version",
@@ -622,14 +672,6 @@ mod tests {
                     ..intact()
                 },
                 KeyError::Malformed,
-            ),
-            (
-                "public key",
-                EcPrivateKey {
-                    public_key: None,
-                    ..intact()
-                },
-                no_public_key,
             ),
         ] {
             assert_eq!(
@@ -648,5 +690,57 @@ mod tests {
             PrivateKey::from_der(&der),
             Err(KeyError::Unsupported(_))
         ));
+    }
+
+    #[test]
+    fn public_part_is_derived_if_it_is_missing_or_compressed() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = |line: &str| openssl_ok(dir.path(), &Vec::from_iter(line.split(' ')));
+        for curve in ["prime256v1", "secp384r1"] {
+            run(&format!("ecparam -name {curve} -genkey -out whole"));
+            run("ec -in whole -no_public -out bare");
+            run("ec -in whole -conv_form compressed -out compressed");
+            let key = |name| PrivateKey::from_pem(&read(dir.path(), name)).unwrap();
+
+            let expected = key("whole").public_key_info().unwrap();
+            for key in [
+                key("bare"),
+                key("bare").to_pkcs8().unwrap(),
+                key("compressed"),
+            ] {
+                assert_eq!(key.public_key_info().unwrap(), expected, "{curve}");
+                key.validate().unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn private_part_may_be_written_as_a_number() {
+        let public_key = |scalar: &[u8]| {
+            let key = EcPrivateKey {
+                version: 1,
+                private_key: OctetStringRef::new(scalar).unwrap(),
+                curve: Some(rfc5912::SECP_256_R_1),
+                public_key: None,
+            };
+            let key = PrivateKey::from_der(&key.to_der().unwrap()).unwrap();
+            key.validate().unwrap();
+            key.public_key_info().unwrap()
+        };
+        let scalar = [&[0, 0][..], &[7; 31]].concat();
+        assert_eq!(public_key(&scalar), public_key(&scalar[1..]));
+        assert_eq!(public_key(&scalar[2..]), public_key(&scalar[1..]));
+    }
+
+    #[test]
+    fn key_with_a_password_is_not_called_malformed() {
+        let pkcs8 = PrivateKey::generate().unwrap();
+        for key in [pkcs8.to_traditional().unwrap(), pkcs8] {
+            let pem = key_cipher::encrypt(&key, KEK.as_bytes()).unwrap().encode();
+            assert_eq!(
+                PrivateKey::from_pem(pem.as_bytes()),
+                Err(KeyError::Encrypted)
+            );
+        }
     }
 }

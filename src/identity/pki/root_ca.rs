@@ -16,7 +16,7 @@ use super::cert::{
 use super::cross_sign::{self, CrossSignRequest};
 use super::issue::{self, IssueError, NodeNames};
 use super::pem;
-use super::private_key::{KeyError, PrivateKey, SigningKey};
+use super::private_key::{DECRYPT_ADVICE, KeyError, PrivateKey, SigningKey};
 
 /// Default lifetime of a node certificate: 90 days.
 pub(crate) const DEFAULT_NODE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -42,6 +42,8 @@ pub enum RootCaError {
     SigningCertificate(CertError),
     #[error("malformed private key")]
     MalformedKey,
+    #[error("the private key is encrypted; {DECRYPT_ADVICE}")]
+    EncryptedKey,
     #[error("certificate key mismatch")]
     KeyMismatch,
     #[error("the first intermediate must have the same subject and public key as the signing cert")]
@@ -323,17 +325,17 @@ fn check_signer(
         return Err(RootCaError::SigningCertificate(error));
     }
 
-    let key = PrivateKey::from_pem(key_pem).map_err(|_| RootCaError::MalformedKey)?;
-    let public = key
-        .public_key_info()
-        .map_err(|_| RootCaError::MalformedKey)?;
+    let key_error = |error: KeyError| match error {
+        KeyError::Encrypted => RootCaError::EncryptedKey,
+        KeyError::Unsupported(_) => RootCaError::Issue(IssueError::Key(error)),
+        _ => RootCaError::MalformedKey,
+    };
+    let key = PrivateKey::from_pem(key_pem).map_err(key_error)?;
+    let public = key.public_key_info().map_err(key_error)?;
     if !certificate.matches_key(&public) {
         return Err(RootCaError::KeyMismatch);
     }
-    let signing_key = key.signer().map_err(|error| match error {
-        KeyError::Unsupported(_) => RootCaError::Issue(IssueError::Key(error)),
-        _ => RootCaError::MalformedKey,
-    })?;
+    let signing_key = key.signer().map_err(key_error)?;
 
     // The intermediates are appended to each issued certificate, so the first must be its issuer.
     if let Some(first) = intermediates.first()
