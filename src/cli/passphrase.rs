@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow};
 use zeroize::Zeroizing;
 
 use crate::identity::CaPassphrases;
-use crate::services::backups::read_passphrase;
+use crate::services::backups::read_existing_passphrase;
 use crate::storage::backup::{Backup, BackupError, Manifest, Passphrase};
 use crate::storage::dir::state_dir::is_backup;
 
@@ -28,7 +28,7 @@ impl PassphraseArgs {
     /// Reads the passphrase from the file if one was given, or else from the environment.
     pub fn read(&self) -> anyhow::Result<Option<Passphrase>> {
         match &self.passphrase_file {
-            Some(path) => Ok(Some(read_passphrase(path)?)),
+            Some(path) => Ok(Some(read_existing_passphrase(path)?)),
             None => from_env(),
         }
     }
@@ -99,8 +99,8 @@ fn from_env() -> anyhow::Result<Option<Passphrase>> {
         return Ok(None);
     };
     let bytes = Zeroizing::new(value.into_vec());
-    let passphrase =
-        Passphrase::new(&bytes).with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
+    let passphrase = Passphrase::of_existing_backup(&bytes)
+        .with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
     passphrase.map(Some)
 }
 

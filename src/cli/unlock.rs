@@ -3,6 +3,7 @@
 use crate::identity::UnlockKey;
 use crate::identity::files;
 use crate::spawn;
+use crate::storage::external::text;
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal};
 use std::convert::Infallible;
@@ -44,7 +45,7 @@ impl UnlockArgs {
     /// Reads the keys, if any were provided. Call only once: they may come from standard input.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         match (&self.unlock_key, &self.unlock_key_file) {
-            (Some(text), _) => Ok(UnlockKey::parse_all(text)?),
+            (Some(text), _) => parse(text.as_bytes()),
             (None, Some(path)) => read(path),
             (None, None) => from_environment(),
         }
@@ -57,8 +58,11 @@ fn from_environment() -> anyhow::Result<Vec<UnlockKey>> {
         return Ok(Vec::new());
     };
     let text = Zeroizing::new(value.into_vec());
-    UnlockKey::parse_all(&String::from_utf8_lossy(&text))
-        .with_context(|| format!("cannot use ${UNLOCK_KEY_VARIABLE}"))
+    parse(&text).with_context(|| format!("cannot use ${UNLOCK_KEY_VARIABLE}"))
+}
+
+fn parse(content: &[u8]) -> anyhow::Result<Vec<UnlockKey>> {
+    Ok(UnlockKey::parse_all(&text::decode(content)?)?)
 }
 
 /// Reads keys from a file, or from standard input if the path is `-`.
@@ -68,11 +72,11 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<UnlockKey>> {
         let mut text = Zeroizing::new(Vec::new());
         let mut input = std::io::stdin().take(INPUT_BYTES_MAX);
         input.read_to_end(&mut text).with_context(context)?;
-        text
+        text::decode(&text)
     } else {
-        files::read_secret(path).with_context(context)?
+        text::decode(&files::read_secret(path).with_context(context)?)
     };
-    UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(context)
+    UnlockKey::parse_all(&text.with_context(context)?).with_context(context)
 }
 
 /// Runs a shell command and parses its output as unlock keys.
@@ -107,7 +111,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
     let status = status?;
     anyhow::ensure!(status.success(), "{flag} failed: {status}");
     let text = text.with_context(|| format!("cannot read the output of {flag}"))?;
-    UnlockKey::parse_all(&String::from_utf8_lossy(&text)).with_context(|| flag.to_owned())
+    parse(&text).with_context(|| flag.to_owned())
 }
 
 /// Returns true for our own variables, such as `SWARM_JOIN_TOKEN`, which the command must not see.
@@ -124,10 +128,12 @@ mod tests {
         let key = UnlockKey::generate().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key");
-        std::fs::write(&file, format!("{}\n", key.text().as_str())).unwrap();
-        assert_eq!(read(&file).unwrap(), vec![key.clone()]);
         let print_key = format!("cat {}", file.display());
-        assert_eq!(from_command(&print_key).unwrap(), vec![key.clone()]);
+        for content in text::testutil::as_saved(&format!("{} \n\n", key.text().as_str())) {
+            std::fs::write(&file, content).unwrap();
+            assert_eq!(read(&file).unwrap(), vec![key.clone()]);
+            assert_eq!(from_command(&print_key).unwrap(), vec![key.clone()]);
+        }
         for (command, expected) in [
             ("false", "--unlock-key-command failed"),
             ("echo SWMKEY-needle", "invalid key string"),

@@ -65,7 +65,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     fs::read(path).map_err(file_error("read", path))
 }
 
-/// Reads a small secret, such as a passphrase, and strips one trailing line ending.
+/// Reads a small secret, such as a passphrase.
 pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     let mut secret = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX as usize + 1));
     fs::File::open(path)
@@ -74,12 +74,6 @@ pub(crate) fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> 
     if secret.len() as u64 > SECRET_BYTES_MAX {
         let error = io::Error::other(format!("file exceeds {SECRET_BYTES_MAX} bytes"));
         return Err(file_error("use", path)(error));
-    }
-
-    for line_ending in [b'\n', b'\r'] {
-        if secret.last() == Some(&line_ending) {
-            secret.pop();
-        }
     }
     Ok(secret)
 }

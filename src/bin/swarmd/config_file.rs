@@ -3,8 +3,8 @@
 //! Settings are converted to command-line arguments, so they get the same defaults and checks.
 
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::error::{ContextKind, ErrorKind};
@@ -15,6 +15,7 @@ use toml::de::{DeTable, DeValue};
 use crate::args::Cli;
 use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
 use swarm_manager::storage::dir::remedy::PACKAGED_DIR;
+use swarm_manager::storage::external::text;
 
 const DEFAULT_PATH: &str = "/etc/swarmd/swarmd.toml";
 const COMMAND_LINE_ONLY: [&str; 6] = [
@@ -84,7 +85,7 @@ fn takes_default_backup_dir(args: &[OsString]) -> bool {
 /// Reads and validates a file. Only the default file may be missing.
 fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
     let path = explicit_path.unwrap_or(Path::new(DEFAULT_PATH));
-    let text = match fs::read_to_string(path) {
+    let text = match text::read(path) {
         Err(error) if explicit_path.is_none() && error.kind() == io::ErrorKind::NotFound => {
             return Ok(Vec::new());
         }
@@ -180,10 +181,10 @@ mod tests {
     use crate::args;
     use crate::reference::{self, page};
 
-    fn parse(flags: &str, text: &str) -> anyhow::Result<Cli> {
+    fn parse(flags: &str, text: impl AsRef<[u8]>) -> anyhow::Result<Cli> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("swarmd.toml");
-        fs::write(&path, text)?;
+        std::fs::write(&path, text)?;
         let line = format!("swarmd {flags} --config");
         let args = line
             .split_whitespace()
@@ -270,7 +271,7 @@ mod tests {
             ("dry-run = true", "dry-run can only be given as a flag"),
             ("join-token = SECRET", "string values must be quoted"),
         ] {
-            let error = parse("", &format!("# Comment\n\n{line}\n"))
+            let error = parse("", format!("# Comment\n\n{line}\n"))
                 .err()
                 .expect(line);
             let error = format!("{error:#}");
@@ -279,6 +280,16 @@ mod tests {
                 "{error}"
             );
             assert!(!error.contains("SECRET"), "{error}");
+        }
+    }
+
+    #[test]
+    fn file_from_windows_gives_the_same_command() {
+        let text = "\u{feff}backup-command = '''\r\ncp -r $BACKUP /mnt\r\nsync\r\n'''\r\n";
+        let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content in [text.as_bytes().to_vec(), utf16] {
+            let command = parse("", content).unwrap().backups.backup_command;
+            assert_eq!(command.unwrap(), "cp -r $BACKUP /mnt\nsync\n");
         }
     }
 
@@ -320,7 +331,7 @@ mod tests {
         let lines = include_str!("../../../packaging/swarmd.toml").lines();
         let examples = lines.filter(|line| line.contains(" = "));
         let examples: Vec<_> = examples.map(|line| line.trim_start_matches('#')).collect();
-        let cli = parse("", &examples.join("\n")).unwrap();
+        let cli = parse("", examples.join("\n")).unwrap();
         assert!(cli.backups.backup_dir.is_some());
     }
 }

@@ -17,11 +17,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::identity::pki::cert::Certificate;
+use crate::identity::pki::private_key::{DECRYPT_ADVICE, KeyError, PrivateKey};
 use crate::identity::tls::connect::enable_keepalive;
 use crate::runtime::{blocking, processors};
 use crate::services::server::accept::{HANDSHAKE_TIMEOUT, acquire, handshake_quota};
 use crate::services::server::quota::{Holder, Quota};
 use crate::services::server::turn::{Admission, in_turns};
+use crate::storage::external::text;
 
 /// The files of a TLS listener.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +45,10 @@ impl TlsFiles {
     }
 
     fn read(&self) -> Contents {
-        let read = |path: &PathBuf| crate::identity::files::read(path).map_err(|e| e.to_string());
+        let read = |path: &PathBuf| match text::read(path) {
+            Ok(text) => Ok(text.as_bytes().to_vec()),
+            Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+        };
         Ok([read(&self.cacert)?, read(&self.cert)?, read(&self.key)?])
     }
 
@@ -58,6 +63,9 @@ impl TlsFiles {
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
         let verifier = verifier.build().with_context(|| invalid(&self.cacert))?;
         let chain = certificates(&cert).with_context(|| invalid(&self.cert))?;
+        if let Err(error @ KeyError::Encrypted) = PrivateKey::from_pem(&key) {
+            anyhow::bail!("{}: {error}; {DECRYPT_ADVICE}", invalid(&self.key));
+        }
         let key = PrivateKeyDer::from_pem_slice(&key).with_context(|| invalid(&self.key))?;
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?

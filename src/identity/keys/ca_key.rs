@@ -7,7 +7,8 @@
 //!
 //! A manager has a current and a previous passphrase, which allows a rolling change without
 //! interrupting signing. Each comes from an environment variable or a file. Files are reread when
-//! [`CaPassphrases::open`] fails, and whenever the leader starts its services.
+//! [`CaPassphrases::open`] fails, and whenever the leader starts its services. The status always
+//! describes the files, because the operator discards a passphrase on its word.
 //!
 //! Passphrases and keys are zeroized on drop and never printed. Every CA key must pass through
 //! [`CaPassphrases::protect`] or `protect_new` before it is stored.
@@ -24,6 +25,7 @@ use super::key_cipher;
 use crate::identity::files::{self, FileError};
 use crate::identity::pki::pem::Block;
 use crate::identity::pki::private_key::{self, KeyError, PrivateKey};
+use crate::storage::external::text::Spellings;
 
 const CURRENT_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE";
 const PREVIOUS_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE_PREV";
@@ -64,7 +66,8 @@ pub enum Protection {
     Plain,
     /// Encrypted with the current passphrase.
     Current,
-    /// Encrypted with the previous passphrase.
+    /// Encrypted with the previous passphrase, or by a version before 0.10 with the raw bytes of an
+    /// untidy file.
     Previous,
     /// Encrypted with a passphrase that this manager does not have.
     Unknown,
@@ -76,17 +79,16 @@ impl Protection {
     }
 }
 
-type OptionalPassphrase = Option<Zeroizing<Vec<u8>>>;
-
+/// The passphrases as they were last read. An empty one is unset.
 #[derive(Default)]
 struct LoadedPassphrases {
-    current: OptionalPassphrase,
-    previous: OptionalPassphrase,
+    current: Spellings,
+    previous: Spellings,
 }
 
 /// The origin of a passphrase.
 enum Source {
-    Fixed(OptionalPassphrase),
+    Fixed(Spellings),
     File {
         /// The environment variable, without [`FILE_SUFFIX`], for error messages.
         variable: &'static str,
@@ -105,19 +107,19 @@ impl Source {
                 path: path.into(),
             }),
             (value, None) => {
-                let value = value.map(|value| Zeroizing::new(value.into_vec()));
-                Ok(Source::Fixed(value))
+                let value = Zeroizing::new(value.unwrap_or_default().into_vec());
+                Ok(Source::Fixed(Spellings::of_variable(&value)))
             }
         }
     }
 
-    fn read(&self) -> Result<OptionalPassphrase, PassphraseError> {
+    fn read(&self) -> Result<Spellings, PassphraseError> {
         match self {
             Source::Fixed(secret) => Ok(secret.clone()),
             Source::File { variable, path } => {
                 let secret = files::read_secret(path)
                     .map_err(|error| PassphraseError::File { variable, error })?;
-                Ok(Some(secret).filter(|secret| !secret.is_empty()))
+                Ok(Spellings::new(&secret))
             }
         }
     }
@@ -132,10 +134,9 @@ pub struct CaPassphrases {
 
 impl fmt::Debug for CaPassphrases {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let loaded = self.loaded.load();
         f.debug_struct("CaPassphrases")
-            .field("current", &loaded.current.is_some())
-            .field("previous", &loaded.previous.is_some())
+            .field("current", &self.has_current())
+            .field("previous", &self.has_previous())
             .finish()
     }
 }
@@ -150,11 +151,13 @@ impl Default for CaPassphrases {
 impl CaPassphrases {
     /// Creates fixed passphrases. An empty slice means unset.
     pub fn new(current: &[u8], previous: &[u8]) -> CaPassphrases {
-        let secret = |bytes: &[u8]| (!bytes.is_empty()).then(|| Zeroizing::new(bytes.to_vec()));
-        let loaded = LoadedPassphrases {
-            current: secret(current),
-            previous: secret(previous),
-        };
+        CaPassphrases::fixed(LoadedPassphrases {
+            current: Spellings::new(current),
+            previous: Spellings::new(previous),
+        })
+    }
+
+    fn fixed(loaded: LoadedPassphrases) -> CaPassphrases {
         CaPassphrases {
             current: Source::Fixed(loaded.current.clone()),
             previous: Source::Fixed(loaded.previous.clone()),
@@ -175,20 +178,85 @@ impl CaPassphrases {
 
     /// Rereads the passphrase files. On error, keeps the old values.
     pub(crate) fn reload(&self) -> Result<(), PassphraseError> {
-        let loaded = LoadedPassphrases {
-            current: self.current.read()?,
-            previous: self.previous.read()?,
-        };
-        self.loaded.store(Arc::new(loaded));
+        self.loaded.store(Arc::new(self.read()?));
         Ok(())
     }
 
+    /// Like [`CaPassphrases::reload`], but keeps the old values if only they open the key `stored`.
+    pub(crate) fn reload_for(&self, stored: &[u8]) -> Result<(), PassphraseError> {
+        let files = self.read()?;
+        if files.opener(stored).is_some() || self.loaded.load().opener(stored).is_none() {
+            self.loaded.store(Arc::new(files));
+        }
+        Ok(())
+    }
+
+    /// Like [`CaPassphrases::reload_for`], before a rotation that the operator has asked for. If the
+    /// passphrase of the key `stored` was discarded too early and the files have a new one, the copy
+    /// in memory serves as the previous passphrase.
+    pub(crate) fn reload_to_rotate(&self, stored: &[u8]) -> Result<(), PassphraseError> {
+        let mut files = self.read()?;
+        if files.opener(stored).is_none()
+            && let Some(cached) = self.loaded.load().opener(stored)
+        {
+            if files.current.tidy.is_empty() {
+                return Ok(());
+            }
+            files.previous = cached.clone();
+        }
+        self.loaded.store(Arc::new(files));
+        Ok(())
+    }
+
+    /// Returns the passphrases that the next start would read, or none if a file is unreadable.
+    /// Those in memory stay, because they may be the last that open the key. Blocks.
+    pub(crate) fn at_next_start(&self) -> CaPassphrases {
+        CaPassphrases::fixed(self.read().unwrap_or_default())
+    }
+
+    fn read(&self) -> Result<LoadedPassphrases, PassphraseError> {
+        Ok(LoadedPassphrases {
+            current: self.current.read()?,
+            previous: self.previous.read()?,
+        })
+    }
+
     pub(crate) fn has_current(&self) -> bool {
-        self.loaded.load().current.is_some()
+        !self.loaded.load().current.tidy.is_empty()
     }
 
     pub(crate) fn has_previous(&self) -> bool {
-        self.loaded.load().previous.is_some()
+        !self.loaded.load().previous.tidy.is_empty()
+    }
+
+    /// Returns the files or variables from which version 0.9 takes another passphrase. Blocks.
+    pub(crate) fn untidy_sources(&self) -> Vec<String> {
+        let sources = [(&self.current, CURRENT_VAR), (&self.previous, PREVIOUS_VAR)];
+        let untidy = sources
+            .into_iter()
+            .filter(|(source, _)| source.read().is_ok_and(|spellings| spellings.is_untidy));
+        untidy
+            .map(|(source, variable)| match source {
+                Source::Fixed(_) => format!("${variable}"),
+                Source::File { path, .. } => path.display().to_string(),
+            })
+            .collect()
+    }
+
+    /// Returns whether a stored key is encrypted with the raw bytes of the current passphrase's
+    /// file, which differ from its text.
+    pub(crate) fn is_under_raw_bytes(&self, stored: &[u8]) -> bool {
+        let Some(block) = key_block(stored).ok().filter(key_cipher::is_encrypted) else {
+            return false;
+        };
+        let loaded = self.loaded.load();
+        let mut earlier = loaded.current.earlier.iter();
+        earlier.any(|raw| key_cipher::decrypt(&block, Some(raw.as_slice())).is_ok())
+    }
+
+    /// Returns whether either passphrase is set.
+    pub(crate) fn is_set(&self) -> bool {
+        self.has_current() || self.has_previous()
     }
 
     /// Returns the encryption state of a stored key.
@@ -230,16 +298,16 @@ impl CaPassphrases {
     pub fn protect(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
         let loaded = self.loaded.load();
         let unchanged = || Ok(Zeroizing::new(key.to_vec()));
-        if loaded.current.is_none() && loaded.previous.is_none() {
+        if loaded.current.tidy.is_empty() && loaded.previous.tidy.is_empty() {
             return unchanged();
         }
 
         let decrypted = loaded.decrypt(&key_block(key)?)?;
         let (protection, private_key) = decrypted.ok_or(CaKeyError::Locked)?;
-        match (protection, &loaded.current) {
-            (Protection::Current, _) | (Protection::Plain, None) => unchanged(),
-            (_, None) => Ok(plain_pem(&private_key)),
-            (_, Some(passphrase)) => {
+        match (protection, loaded.current.tidy.as_slice()) {
+            (Protection::Current, _) | (Protection::Plain, []) => unchanged(),
+            (_, []) => Ok(plain_pem(&private_key)),
+            (_, passphrase) => {
                 let block = key_cipher::encrypt(&private_key.to_traditional()?, passphrase)?;
                 Ok(Zeroizing::new(block.encode().as_bytes().to_vec()))
             }
@@ -248,6 +316,15 @@ impl CaPassphrases {
 }
 
 impl LoadedPassphrases {
+    /// Returns the passphrase that opens the key `stored`, if that is encrypted.
+    fn opener(&self, stored: &[u8]) -> Option<&Spellings> {
+        let block = key_block(stored).ok().filter(key_cipher::is_encrypted)?;
+        let opens = |bytes: &[u8]| key_cipher::decrypt(&block, Some(bytes)).is_ok();
+        [&self.current, &self.previous]
+            .into_iter()
+            .find(|spellings| spellings.all().any(opens))
+    }
+
     /// Returns the key and how it was encrypted, or `None` if neither passphrase decrypts it.
     fn decrypt(&self, block: &Block) -> Result<Option<(Protection, PrivateKey)>, CaKeyError> {
         if !key_cipher::is_encrypted(block) {
@@ -255,16 +332,12 @@ impl LoadedPassphrases {
             return Ok(Some((Protection::Plain, key)));
         }
 
-        let candidates = [
-            (Protection::Current, &self.current),
-            (Protection::Previous, &self.previous),
-        ];
-        for (protection, passphrase) in candidates {
-            let Some(passphrase) = passphrase else {
-                continue;
-            };
+        for passphrase in self.current.all().chain(self.previous.all()) {
             match key_cipher::decrypt(block, Some(passphrase)) {
-                Ok(key) => return Ok(Some((protection, key))),
+                Ok(key) if passphrase == self.current.tidy.as_slice() => {
+                    return Ok(Some((Protection::Current, key)));
+                }
+                Ok(key) => return Ok(Some((Protection::Previous, key))),
                 Err(KeyError::WrongPassword) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -499,7 +572,7 @@ mod tests {
                 variable: CURRENT_VAR,
                 path: path.clone(),
             },
-            previous: Source::Fixed(None),
+            previous: Source::Fixed(Spellings::default()),
             loaded: ArcSwap::default(),
         };
         passphrases.reload().unwrap();
@@ -593,16 +666,31 @@ mod tests {
         }
 
         let loaded = CaPassphrases::from_env().unwrap().loaded.load_full();
-        assert_eq!(loaded.current.as_deref().unwrap(), b"in variable");
-        assert_eq!(loaded.previous.as_deref().unwrap(), b"in file");
+        assert_eq!(*loaded.current.tidy, b"in variable");
+        assert_eq!(*loaded.previous.tidy, b"in file");
 
-        assert_eq!(
-            Source::from_env("TEST_BLANK").unwrap().read().unwrap(),
-            None
-        );
+        let blank = Source::from_env("TEST_BLANK").unwrap().read().unwrap();
+        assert_eq!(blank.all().count(), 0);
         assert!(matches!(
             Source::from_env("TEST_BOTH"),
             Err(PassphraseError::BothSet(_))
         ));
+    }
+
+    #[test]
+    fn key_under_the_raw_bytes_of_an_untidy_file_opens_and_moves_to_its_text() {
+        let key = key().to_traditional().unwrap();
+        let block = key_cipher::encrypt(&key, "\u{feff}kek ".as_bytes()).unwrap();
+        let stored = block.encode().as_bytes().to_vec();
+
+        for (current, previous) in [("\u{feff}kek \n", ""), ("kek", "\u{feff}kek \n")] {
+            let passphrases = with_passphrases(current, previous);
+            assert_eq!(*passphrases.open(&stored).unwrap(), pem_of(&key));
+            assert_eq!(passphrases.is_under_raw_bytes(&stored), previous.is_empty());
+
+            let moved = passphrases.protect(&stored).unwrap();
+            let protection = with_passphrases("kek", "").protection(&moved);
+            assert_eq!(protection, Ok(Protection::Current));
+        }
     }
 }

@@ -323,21 +323,34 @@ fn configured_passphrase(worker: &Worker, options: &BackupOptions) -> Option<Pas
     read_passphrase(path).ok()
 }
 
-/// Reads a backup passphrase from a file.
+/// Reads the passphrase for new backups from a file.
 pub fn read_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
-    let invalid = |reason: String| BackupFailure::Passphrase {
-        path: path.to_owned(),
-        reason,
-    };
-    let size = std::fs::metadata(path)
-        .map_err(|error| invalid(error.to_string()))?
-        .len();
-    if size > PASSPHRASE_FILE_BYTES_MAX {
-        return Err(invalid(format!("file is too large ({size} bytes)")));
+    let content = read_passphrase_file(path)?;
+    Passphrase::new(&content).map_err(|error| invalid_passphrase(path, error))
+}
+
+/// Reads the passphrase of a backup that may exist already from a file.
+pub(crate) fn read_existing_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
+    let content = read_passphrase_file(path)?;
+    Passphrase::of_existing_backup(&content).map_err(|error| invalid_passphrase(path, error))
+}
+
+fn read_passphrase_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, BackupFailure> {
+    let metadata = std::fs::metadata(path).map_err(|error| invalid_passphrase(path, error))?;
+    if metadata.len() > PASSPHRASE_FILE_BYTES_MAX {
+        let reason = format!("file is too large ({} bytes)", metadata.len());
+        return Err(invalid_passphrase(path, reason));
     }
-    let bytes = external::file::read(path).map(Zeroizing::new);
-    let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
-    Passphrase::new(&bytes).map_err(|error| invalid(error.to_string()))
+
+    let content = external::file::read(path).map(Zeroizing::new);
+    content.map_err(|error| invalid_passphrase(path, error))
+}
+
+fn invalid_passphrase(path: &Path, reason: impl ToString) -> BackupFailure {
+    BackupFailure::Passphrase {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 /// Rejects a destination inside the state directory, because the backup would be lost with it.

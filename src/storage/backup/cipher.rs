@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 use super::error::BackupError;
 use crate::storage::crypto::seal::KeyLength;
 use crate::storage::dir::state_dir::BACKUP_FILE;
+use crate::storage::external::text::Spellings;
 
 /// PBKDF2 iterations, and the minimum accepted from a backup.
 #[cfg(not(test))]
@@ -45,7 +46,7 @@ const ALGORITHM: &str = "pbkdf2-hmac-sha256, aes-256-gcm in pieces";
 
 /// A backup passphrase. Zeroized on drop and never printed.
 #[derive(Clone)]
-pub struct Passphrase(Zeroizing<Vec<u8>>);
+pub struct Passphrase(Spellings);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PassphraseError {
@@ -56,21 +57,43 @@ pub enum PassphraseError {
 }
 
 impl Passphrase {
-    /// Validates a passphrase after stripping one trailing line ending.
-    pub fn new(bytes: &[u8]) -> Result<Passphrase, PassphraseError> {
-        let bytes = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-        let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
-        match bytes.len() {
-            ..PASSPHRASE_BYTES_MIN => Err(PassphraseError::Short),
-            PASSPHRASE_BYTES_MIN..=PASSPHRASE_BYTES_MAX => {
-                Ok(Passphrase(Zeroizing::new(bytes.to_vec())))
-            }
-            _ => Err(PassphraseError::Long),
+    /// Creates the passphrase for new backups from the content of a file or a variable.
+    pub fn new(content: &[u8]) -> Result<Passphrase, PassphraseError> {
+        Passphrase::from_spellings(Spellings::new(content))
+    }
+
+    fn from_spellings(spellings: Spellings) -> Result<Passphrase, PassphraseError> {
+        check_length(&spellings.tidy)?;
+        Ok(Passphrase(spellings))
+    }
+
+    /// Like [`Passphrase::new`], but also accepts content that is long enough only with its white
+    /// space or in its encoding, because an existing backup may have been encrypted with that.
+    pub(crate) fn of_existing_backup(content: &[u8]) -> Result<Passphrase, PassphraseError> {
+        let mut spellings = Spellings::new(content);
+        if check_length(&spellings.tidy).is_err()
+            && let Some(raw) = spellings.earlier.first()
+        {
+            spellings.tidy = raw.clone();
         }
+        Passphrase::from_spellings(spellings)
     }
 
     pub fn as_bytes(&self) -> &[u8] {
-        &self.0
+        &self.0.tidy
+    }
+
+    /// Returns whether version 0.9 takes another passphrase from the same content.
+    pub(crate) fn is_untidy(&self) -> bool {
+        self.0.is_untidy
+    }
+}
+
+fn check_length(passphrase: &[u8]) -> Result<(), PassphraseError> {
+    match passphrase.len() {
+        ..PASSPHRASE_BYTES_MIN => Err(PassphraseError::Short),
+        PASSPHRASE_BYTES_MIN..=PASSPHRASE_BYTES_MAX => Ok(()),
+        _ => Err(PassphraseError::Long),
     }
 }
 
@@ -117,7 +140,7 @@ impl Cipher {
         SystemRandom::new()
             .fill(&mut salt)
             .map_err(|_| BackupError::Crypto("generate a salt"))?;
-        derive(passphrase, &salt, ROUNDS)
+        derive(passphrase.as_bytes(), &salt, ROUNDS)
     }
 
     pub(crate) fn params(&self) -> &CipherParams {
@@ -139,12 +162,14 @@ impl Cipher {
             return Err(corrupt("invalid salt"));
         }
 
-        let cipher = derive(passphrase, &salt, params.rounds)?;
-        if cipher.params.check != params.check {
-            let path = backup.to_owned();
-            return Err(BackupError::WrongPassphrase { path });
+        for spelling in passphrase.0.all() {
+            let cipher = derive(spelling, &salt, params.rounds)?;
+            if cipher.params.check == params.check {
+                return Ok(cipher);
+            }
         }
-        Ok(cipher)
+        let path = backup.to_owned();
+        Err(BackupError::WrongPassphrase { path })
     }
 
     /// Seals a chunk in place, appending [`CHUNK_OVERHEAD_BYTES`].
@@ -197,14 +222,14 @@ fn associated_data(position: ChunkPosition<'_>) -> Vec<u8> {
 }
 
 /// Derives the key and the passphrase check value.
-fn derive(passphrase: &Passphrase, salt: &[u8], rounds: u32) -> Result<Cipher, BackupError> {
+fn derive(passphrase: &[u8], salt: &[u8], rounds: u32) -> Result<Cipher, BackupError> {
     const FAILED: BackupError = BackupError::Crypto("derive a key from the passphrase");
     let mut root = Zeroizing::new([0; KEY_BYTES]);
     pbkdf2::derive(
         pbkdf2::PBKDF2_HMAC_SHA256,
         NonZeroU32::new(rounds).ok_or(FAILED)?,
         salt,
-        passphrase.as_bytes(),
+        passphrase,
         &mut root[..],
     );
 
@@ -321,5 +346,30 @@ mod tests {
     fn passphrase_is_never_printed() {
         let passphrase = Passphrase::new(b"correct horse").unwrap();
         assert_eq!(format!("{passphrase:?}"), "Passphrase(..)");
+    }
+
+    #[test]
+    fn untidy_file_opens_both_new_backups_and_those_under_its_raw_bytes() {
+        let opens = |cipher: &Cipher, content: &[u8]| {
+            let passphrase = Passphrase::of_existing_backup(content).unwrap();
+            Cipher::open(Path::new("b"), cipher.params(), &passphrase).is_ok()
+        };
+
+        let untidy = "\u{feff}correct horse \r\n".as_bytes();
+        let new = Cipher::create(&Passphrase::new(untidy).unwrap()).unwrap();
+        assert!(opens(&new, untidy) && opens(&new, b"correct horse"));
+
+        // Columns: the content of the file, and the bytes that version 0.9 took from it.
+        for (content, raw) in [
+            ("\u{feff}correct horse \r\n", "\u{feff}correct horse "),
+            ("correct horse \n\n", "correct horse \n"),
+            ("correct horse \n\n", "correct horse "),
+            ("\u{feff}horse\n", "\u{feff}horse"),
+        ] {
+            let old = derive(raw.as_bytes(), &[0; SALT_BYTES], ROUNDS).unwrap();
+            assert!(opens(&old, content.as_bytes()), "{content:?}");
+        }
+        let padded = Passphrase::new("\u{feff}horse\n".as_bytes());
+        assert_eq!(padded.unwrap_err(), PassphraseError::Short);
     }
 }

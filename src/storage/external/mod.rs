@@ -12,4 +12,5 @@ pub(crate) mod file;
 pub mod helper;
 pub(crate) mod mount_table;
 pub(crate) mod share;
+pub mod text;
 pub mod workers;

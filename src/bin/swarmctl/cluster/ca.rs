@@ -1,6 +1,6 @@
 //! `swarmctl ca`: show and rotate the root CA.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -20,6 +20,7 @@ use swarm_manager::identity::pki::cert::{Certificate as X509, sha256};
 use swarm_manager::identity::pki::pem::normalize_bundle;
 use swarm_manager::services::rpc::ca::progress::Progress as Rotation;
 use swarm_manager::services::rpc::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
+use swarm_manager::storage::external::text;
 
 /// Interval for polling the progress of a rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -166,7 +167,7 @@ fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<Exte
                 Some(("protocol", "cfssl")) => {}
                 Some(("protocol", other)) => bail!("--external-ca: protocol {other} is unknown"),
                 Some(("url", url)) => external.url = url.to_owned(),
-                Some(("cacert", file)) => external.ca_cert = read(&file.into())?,
+                Some(("cacert", file)) => external.ca_cert = read(file.as_ref())?,
                 _ => external.url = part.to_owned(),
             }
         }
@@ -179,13 +180,19 @@ fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<Exte
     values.iter().map(parse).collect()
 }
 
-fn read(file: &PathBuf) -> anyhow::Result<Vec<u8>> {
-    std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+/// Reads a PEM file.
+fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
+    let context = || format!("cannot read {}", file.display());
+    let pem = text::read(file).with_context(context)?.as_bytes().to_vec();
+    if normalize_bundle(&pem).is_empty() {
+        bail!("{}: it has no complete PEM block", context());
+    }
+    Ok(pem)
 }
 
 async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
-    let certificate = args.ca_cert.as_ref().map(read).transpose()?;
-    let key = args.ca_key.as_ref().map(read).transpose()?;
+    let certificate = args.ca_cert.as_deref().map(read).transpose()?;
+    let key = args.ca_key.as_deref().map(read).transpose()?;
 
     let edit = |config: &mut CaConfig, root: &RootCa| {
         config.node_cert_expiry = args.cert_expiry.or(config.node_cert_expiry);

@@ -15,6 +15,7 @@ use swarm_manager::api::admin::{
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::cli::output::{Row, print_rows, print_text_or_message, sanitize};
 use swarm_manager::docker_api::{LoginCheck, Upstream, check_login};
+use swarm_manager::storage::external::text;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -49,11 +50,11 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
     let response = match command {
         Command::Login { host, username, .. } => {
             let input = read_input(Path::new("-"))?;
-            let input = str::from_utf8(&input).context("cannot read the password")?;
+            let input = text::decode(&input).context("cannot read the password")?;
             let request = CreateLoginRequest {
                 host,
                 username,
-                password: input.trim_end_matches(['\r', '\n']).to_owned(),
+                password: input.trim_end_matches('\n').to_owned(),
             };
 
             // Try the login first. Only a definite rejection keeps it from being stored.

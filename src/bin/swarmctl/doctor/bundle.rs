@@ -27,6 +27,7 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::explain;
 use swarm_manager::cli::output::message_json;
+use swarm_manager::storage::external::text;
 
 const SECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const JOURNAL: &str = "journalctl -u swarmd -u swarmd-proxy -n 5000 -o cat --no-pager";
@@ -107,7 +108,7 @@ async fn flags(socket: &Path) -> Result<String> {
 
 fn settings() -> Result<String> {
     let path = std::env::var("SWARMD_CONFIG").unwrap_or("/etc/swarmd/swarmd.toml".into());
-    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    let text = text::read(path.as_ref()).with_context(|| format!("cannot read {path}"))?;
     redact::settings(&text).with_context(|| format!("{path} is not valid TOML"))
 }
 

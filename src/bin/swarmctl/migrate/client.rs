@@ -231,7 +231,7 @@ impl Client {
             networks: networks.into_inner().networks,
             driver_uses: DriverUse::list(&volumes, &secrets.into_inner().secrets),
             volumes,
-            tcp_listeners: self.tcp_listeners().await.unwrap_or_default(),
+            tcp_listeners: self.tcp_listeners().await?,
             ..Inventory::default()
         };
 
@@ -252,10 +252,11 @@ impl Client {
     }
 
     /// Lists the TCP listeners in the flags and the `daemon.json` of this host's Engine, which its
-    /// API does not report. Returns `None` if that Engine is not a manager.
-    async fn tcp_listeners(&self) -> Option<Vec<String>> {
-        let config = EngineConfig::read(self.engine_socket.as_ref()).await?;
-        Some(listener_settings(&config.flags, &config.file))
+    /// API does not report. There are none if that Engine does not run.
+    async fn tcp_listeners(&self) -> anyhow::Result<Vec<String>> {
+        let config = EngineConfig::load(self.engine_socket.as_ref()).await?;
+        let listeners = config.map(|config| listener_settings(&config.flags, &config.file));
+        Ok(listeners.unwrap_or_default())
     }
 
     /// Lists the IDs of removed nodes, or returns `None` if an Engine serves the request or leads.

@@ -11,6 +11,7 @@ use swarm_manager::api::image_ref::ImageRef;
 use swarm_manager::api::types::mount::bind_options::Propagation;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::units::parse_bytes;
+use swarm_manager::storage::external::text;
 
 /// A command line. The alias keeps clap from treating the flag as repeatable.
 pub type Words = Vec<String>;
@@ -68,11 +69,8 @@ pub fn env(text: &str) -> Result<String> {
 /// Reads one variable per line, skipping comments and bare names that are not in the environment.
 pub fn env_file(path: &Path) -> Result<Vec<String>> {
     let error_context = || format!("cannot read {}", path.display());
-    let text = std::fs::read_to_string(path).with_context(error_context)?;
-    let lines = text
-        .trim_start_matches('\u{feff}')
-        .lines()
-        .map(str::trim_start);
+    let text = text::read(path).with_context(error_context)?;
+    let lines = text.lines().map(str::trim_start);
 
     let mut entries = Vec::new();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
