@@ -1,14 +1,15 @@
 //! Registry credentials from the docker CLI's configuration.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, ensure};
-use data_encoding::{BASE64, BASE64URL};
+use anyhow::{Context as _, Result};
+use data_encoding::BASE64URL;
+use docker_credential::{CredentialRetrievalError, DockerCredential};
 use serde_json::{Value, json};
 
 use swarm_manager::api::image_ref::{ImageRef, server_address};
+use swarm_manager::storage::external::text;
 
 /// Returns the credentials for an image's registry, encoded as Engines expect them.
 pub fn credentials(image: &str) -> Result<Option<String>> {
@@ -24,7 +25,7 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
             path.display()
         )
     };
-    let config = match std::fs::read(&path) {
+    let config = match text::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         result => result.with_context(error_context)?,
     };
@@ -37,53 +38,80 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
         }))
 }
 
-fn find_credentials(config: &[u8], server: &str) -> Result<Option<Value>> {
-    let config: Value = serde_json::from_slice(config)?;
-    let helper = config["credHelpers"][server]
-        .as_str()
-        .or(config["credsStore"].as_str());
-    if let Some(helper) = helper.filter(|name| !name.is_empty()) {
-        let program = format!("docker-credential-{helper}");
-        return run_credential_helper(&program, server).context(program);
+fn find_credentials(config: &str, server: &str) -> Result<Option<Value>> {
+    if config.trim().is_empty() {
+        return Ok(None);
     }
 
-    let auths = &config["auths"];
-    let entry = auths
-        .get(server)
-        .unwrap_or(&auths[format!("https://{server}")]);
-    let Some(encoded) = entry["auth"].as_str() else {
-        return Ok(None);
-    };
+    // The docker CLI takes an empty value for an absent one, and ignores the logins in the file if
+    // there is a store. The library does neither, and would send an outdated password.
+    let mut config: Value = serde_json::from_str(config)?;
+    drop_empty_values(&mut config);
+    if config["credsStore"].is_string() {
+        config["auths"] = Value::Null;
+    }
 
-    let decoded = String::from_utf8(BASE64.decode(encoded.as_bytes())?)?;
-    let (user, password) = decoded.split_once(':').context("missing password")?;
-    let token = &entry["identitytoken"];
-    Ok(Some(
-        json!({ "username": user, "password": password, "identitytoken": token }),
-    ))
+    match docker_credential::get_credential_from_reader(config.to_string().as_bytes(), server) {
+        Ok(DockerCredential::IdentityToken(token)) => Ok(Some(json!({ "identitytoken": token }))),
+        Ok(DockerCredential::UsernamePassword(username, password)) => {
+            Ok(Some(json!({ "username": username, "password": password })))
+        }
+        Err(CredentialRetrievalError::NoCredentialConfigured) => Ok(None),
+        Err(CredentialRetrievalError::HelperFailure { stdout, .. })
+            if stdout.starts_with("credentials not found") =>
+        {
+            Ok(None)
+        }
+        Err(error @ CredentialRetrievalError::HelperCommunicationError) => {
+            let helper = config["credHelpers"][server].as_str();
+            let helper = helper.or(config["credsStore"].as_str()).unwrap_or_default();
+            Err(error).context(format!("docker-credential-{helper}"))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
-fn run_credential_helper(program: &str, server: &str) -> Result<Option<Value>> {
-    let mut child = Command::new(program)
-        .arg("get")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()?;
-    let stdin = child.stdin.as_mut().context("no input pipe")?;
-    stdin.write_all(server.as_bytes())?;
-
-    // `wait_with_output` closes the helper's standard input, which ends the request.
-    let output = child.wait_with_output()?;
-    if output.stdout.starts_with(b"credentials not found") {
-        return Ok(None);
+fn drop_empty_values(value: &mut Value) {
+    if let Some(object) = value.as_object_mut() {
+        object.retain(|_, value| value.as_str() != Some(""));
+        object.values_mut().for_each(drop_empty_values);
     }
-    ensure!(output.status.success(), "{}", output.status);
+}
 
-    let login: Value = serde_json::from_slice(&output.stdout)?;
-    // This user name is how a credential helper marks the secret as an identity token.
-    Ok(Some(if login["Username"] == "<token>" {
-        json!({ "identitytoken": login["Secret"] })
-    } else {
-        json!({ "username": login["Username"], "password": login["Secret"] })
-    }))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SERVER: &str = "registry.example:5000";
+
+    #[test]
+    fn login_is_found_in_each_form_that_docker_reads() {
+        let expected = json!({ "username": "ada", "password": "pw" });
+        let keys = [
+            SERVER.to_owned(),
+            format!("https://{SERVER}"),
+            format!("https://{SERVER}/v1/"),
+            format!("http://{SERVER}/v2/"),
+        ];
+        let entries = [
+            json!({ "auth": "YWRhOnB3" }),
+            json!({ "auth": "YWRhOnB3", "identitytoken": "" }),
+            json!({ "auth": "", "username": "ada", "password": "pw" }),
+        ];
+        for key in &keys {
+            for entry in &entries {
+                let config = json!({ "credsStore": "", "auths": { key: entry } }).to_string();
+                let found = find_credentials(&config, SERVER).unwrap();
+                assert_eq!(found.as_ref(), Some(&expected), "{config}");
+                assert_eq!(find_credentials(&config, "registry.example").unwrap(), None);
+            }
+        }
+    }
+
+    #[test]
+    fn store_wins_over_a_login_in_the_file() {
+        let config = json!({ "credsStore": "absent", "auths": { SERVER: { "auth": "YWRhOnB3" } } });
+        let error = find_credentials(&config.to_string(), SERVER).unwrap_err();
+        assert_eq!(error.to_string(), "docker-credential-absent");
+    }
 }
