@@ -12,20 +12,30 @@
 //! while an Engine is a manager. Engines are recognized by their node description.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::join_all;
 use tonic::{Request, Response, Status};
 
+use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
-use crate::api::admin::{Actor, ProtectRootKeyRequest, RootKeyReencryption, RootKeyState};
+use crate::api::admin::{
+    Actor, DescribeRequest, ProtectRootKeyRequest, RootKeyReencryption, RootKeyState,
+    StatusResponse,
+};
 use crate::api::types::{Cluster, ClusterSpec, Node, NodeRole, RootCa};
 use crate::identity::auth::actor;
-use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
+use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, PassphraseError, Protection};
+use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::update_keeping_spec;
 use crate::services::model::history::{self, ClusterEvent};
 use crate::services::server::store_status;
-use crate::storage::{By, Query, Source as _, Store, StoreError, Tx};
+use crate::storage::{By, Query, Source as _, Store, StoreError, StoreObject as _, Tx};
+
+/// The longest that an unresponsive manager delays a rotation that changes nothing.
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns the last log index before the latest re-encryption of the CA key, if there was one.
 pub(super) fn reencrypted_at(store: &Store) -> Option<u64> {
@@ -48,6 +58,18 @@ pub(crate) enum RootKeyError {
          it, then run `swarmctl cluster rotate-kek`"
     )]
     Engine(String),
+    #[error("cannot rotate the KEK: {0}")]
+    Passphrase(#[from] PassphraseError),
+    #[error(
+        "cannot rotate the KEK: the passphrase files of the leader, {0}, do not open the root CA \
+         key; put its passphrase back into them, and try again"
+    )]
+    LeaderLacksPassphrase(String),
+    #[error(
+        "cannot rotate the KEK (root CA key unchanged): manager {other} has other passphrases than \
+         the leader, {leader}; give every manager the same passphrase files, and try again"
+    )]
+    OtherPassphrase { leader: String, other: String },
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -68,19 +90,87 @@ impl RootKeyService {
         RootKeyServer::new(self.clone())
     }
 
-    /// Re-encrypts the key with this manager's passphrase, or decrypts it if only a previous
-    /// passphrase is set. Returns whether the stored key changed. Must run on the leader.
+    /// Applies this manager's passphrases at the start of its term as the leader. Returns whether
+    /// the stored key changed.
     pub(crate) async fn protect(&self) -> Result<bool, RootKeyError> {
-        self.protect_for(None).await
-    }
-
-    /// Does [`RootKeyService::protect`], and names `actor` in the history if the key changes.
-    async fn protect_for(&self, actor: Option<Actor>) -> Result<bool, RootKeyError> {
-        let passphrases = self.security.ca_passphrases().clone();
-        if let Err(error) = passphrases.reload() {
+        let passphrases = self.security.ca_passphrases();
+        let cluster = self.cluster();
+        let key = &cluster.root_ca().ca_key;
+        if let Err(error) = passphrases.reload_for(key) {
             tracing::warn!(%error, "failed to reload passphrases; using the cached ones");
         }
-        if !passphrases.has_current() && !passphrases.has_previous() {
+
+        // During an upgrade, the managers of version 0.9 know only the raw bytes of an untidy file.
+        if passphrases.is_under_raw_bytes(key) {
+            return Ok(false);
+        }
+        self.reencrypt(None).await
+    }
+
+    /// Applies the passphrases in this manager's files for the operator, who takes a success as
+    /// leave to discard the previous passphrase. Returns whether the stored key changed.
+    async fn rotate(&self, actor: Actor) -> Result<bool, RootKeyError> {
+        let passphrases = self.security.ca_passphrases();
+        passphrases.reload_to_rotate(&self.cluster().root_ca().ca_key)?;
+        if self.reencrypt(Some(actor)).await? {
+            return Ok(true);
+        }
+
+        let leader = self.security.current().node_id().to_owned();
+        if self.state().protection == Protection::Unknown.name() {
+            return Err(RootKeyError::LeaderLacksPassphrase(leader));
+        }
+        match self.find_manager_with_other_passphrase().await {
+            Some(other) => Err(RootKeyError::OtherPassphrase { leader, other }),
+            None => Ok(false),
+        }
+    }
+
+    /// Returns the node ID of a reachable manager that would re-encrypt the key if it led, or whose
+    /// passphrase does not open the key.
+    async fn find_manager_with_other_passphrase(&self) -> Option<String> {
+        let version = self.cluster().version();
+        let own_id = self.security.current().node_id().to_owned();
+        let mut members = self.store.membership().members;
+        members.retain(|member| member.node_id != own_id);
+
+        let statuses = join_all(members.iter().map(|member| self.status_of(&member.addr))).await;
+        statuses
+            .into_iter()
+            .flatten()
+            // A manager that lags describes an earlier form of the key.
+            .filter(|status| status.applied_index > version)
+            .filter_map(|status| status.root_key)
+            .find(has_other_passphrase)
+            .map(|state| state.node_id)
+    }
+
+    /// Returns the status of the manager at `addr`, unless it does not respond.
+    async fn status_of(&self, addr: &str) -> Option<StatusResponse> {
+        let request = async {
+            let channel = connect_manager(&self.security, addr).await.ok()?;
+            let mut client = MonitoringClient::new(channel);
+            let facts = client.describe(DescribeRequest {}).await.ok()?;
+            facts.into_inner().status
+        };
+        tokio::time::timeout(PEER_TIMEOUT, request).await.ok()?
+    }
+
+    /// Returns the cluster object, or an empty one if it is missing or unreadable.
+    fn cluster(&self) -> Arc<Cluster> {
+        let credentials = self.security.current();
+        let cluster = self
+            .store
+            .view(|view| view.get::<Cluster>(credentials.cluster_id()));
+        cluster.ok().flatten().unwrap_or_default()
+    }
+
+    /// Re-encrypts the key with the current passphrase, or decrypts it if only a previous one is
+    /// set. Returns whether the stored key changed, for which the history then names `actor`. Must
+    /// run on the leader.
+    async fn reencrypt(&self, actor: Option<Actor>) -> Result<bool, RootKeyError> {
+        let passphrases = self.security.ca_passphrases().clone();
+        if !passphrases.is_set() {
             return Ok(false);
         }
 
@@ -96,21 +186,13 @@ impl RootKeyService {
         Ok(changed)
     }
 
-    /// Returns the key's encryption state, relative to this manager's passphrases.
+    /// Returns the key's encryption state, relative to the passphrases that this manager's next
+    /// start would read.
     pub(crate) fn state(&self) -> RootKeyState {
         let credentials = self.security.current();
-        let passphrases = self.security.ca_passphrases();
-        let cluster = self
-            .store
-            .view(|view| view.get::<Cluster>(credentials.cluster_id()));
-        let cluster = cluster.ok().flatten().unwrap_or_default();
+        let passphrases = self.security.ca_passphrases().at_next_start();
+        let cluster = self.cluster();
         let key = cluster.root_ca().ca_key.as_slice();
-
-        if matches!(passphrases.protection(key), Ok(Protection::Unknown)) {
-            // After a rotation, a follower still has the old passphrase in memory. If its files
-            // cannot be read, "unknown" is the right answer.
-            let _ = passphrases.reload();
-        }
 
         let protection = match key {
             [] => "none",
@@ -124,8 +206,16 @@ impl RootKeyService {
             previous_passphrase: passphrases.has_previous(),
             changed: false,
             node_id: credentials.node_id().to_owned(),
+            untidy_sources: self.security.ca_passphrases().untidy_sources(),
         }
     }
+}
+
+/// Returns whether a manager was given passphrases that the key's encryption does not follow.
+fn has_other_passphrase(state: &RootKeyState) -> bool {
+    let is = |protection: Protection| state.protection == protection.name();
+    is(Protection::Previous)
+        || (state.passphrase && (is(Protection::Plain) || is(Protection::Unknown)))
 }
 
 #[tonic::async_trait]
@@ -137,13 +227,11 @@ impl RootKey for RootKeyService {
         let caller = Caller::of(&request)?;
         tracing::info!(by = caller.node_id, "root CA KEK rotation requested");
 
-        let changed = self
-            .protect_for(Some(actor::of(&request)?))
-            .await
-            .map_err(|error| match error {
-                RootKeyError::Store(error) => store_status(error),
-                error => Status::failed_precondition(error.to_string()),
-            })?;
+        let actor = actor::of(&request)?;
+        let changed = self.rotate(actor).await.map_err(|error| match error {
+            RootKeyError::Store(error) => store_status(error),
+            error => Status::failed_precondition(error.to_string()),
+        })?;
         Ok(Response::new(RootKeyState {
             changed,
             ..self.state()

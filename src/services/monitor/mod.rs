@@ -336,7 +336,7 @@ impl FactSources {
     }
 
     /// Returns true if this manager cannot decrypt the key with which it would sign certificates as
-    /// the leader. Like the CA, it rereads the passphrase files before it gives up.
+    /// the leader. Only the passphrase files count, because a restart loses those in memory.
     fn lacks_root_passphrase(&self) -> bool {
         // A read error is ignored here, because the workload scan reports it.
         let Ok(Some(cluster)) = self.admin.store.view(default_cluster) else {
@@ -348,7 +348,8 @@ impl FactSources {
             Some(rotation) => &rotation.ca_key,
             None => &root.ca_key,
         };
-        self.security.ca_passphrases().open(signing_key).is_err()
+        let passphrases = self.security.ca_passphrases().at_next_start();
+        passphrases.open(signing_key).is_err()
     }
 
     /// Looks up the drivers in use. Blocks on disk I/O and on the Engine.

@@ -347,6 +347,7 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         stays_on_host: existing.stays_on_host,
         mirror_error: state.mirror_error.unwrap_or_default(),
         pruned_for_space: writer.pruned_for_space,
+        untidy_passphrase_file: writer.untidy_passphrase_file.unwrap_or_default(),
         damaged: existing
             .damaged
             .iter()
