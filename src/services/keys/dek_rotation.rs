@@ -4,8 +4,9 @@
 //! rotation is due if that file has a request flag, or a pending key left by an interrupted run. A
 //! dedicated thread checks the file periodically and when woken, and retries failures.
 //!
-//! After the root CA key was re-encrypted, the thread drops the log entries that hold its earlier
-//! form and then rotates, so that no copy that remains in a file can be decrypted.
+//! After the root CA key was re-encrypted or the history was purged, earlier log entries and
+//! database files still hold what was replaced. On [`request_erasure`], the thread of every manager
+//! drops those entries and then rotates, so that no copy that remains in a file can be decrypted.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,18 +16,31 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::root_key::reencrypted_at;
+use crate::api::admin::RootKeyReencryption;
 use crate::identity::KeyFile;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
 use crate::runtime::TaskSet;
-use crate::storage::Store;
 use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress};
+use crate::storage::{Query, Source as _, Store, StoreError, Table, Tx};
 
 /// Interval between checks, and between retries of a failed rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Makes every manager erase what earlier transactions have replaced or deleted. A manager that is
+/// away does so when it returns. The record is named for its first use, and version 0.9 follows it.
+pub(crate) fn request_erasure(tx: &mut Tx) -> Result<(), StoreError> {
+    tx.put_record(&RootKeyReencryption {}, ())?;
+    Ok(())
+}
+
+/// Returns the last log index before the latest [`request_erasure`], if there was one.
+pub(super) fn erasure_index(store: &Store) -> Option<u64> {
+    let records = store.view(|view| view.find_records(Query::<RootKeyReencryption>::all()));
+    Some(records.ok()?.pop()?.version)
+}
 
 /// A handle to the DEK rotation thread. Cheap to clone.
 #[derive(Clone)]
@@ -100,14 +114,21 @@ impl DekRotator {
 
 impl Shared {
     fn run(&self, store: &Store, raft: &Handle) {
+        let had_state = store.len(Table::Cluster) > 0;
+        let mut known_index = erasure_index(store);
         while !self.stop.is_cancelled() {
-            // Check whether the log still has entries from before the root CA key was re-encrypted.
-            if reencrypted_at(store).is_some_and(|index| (1..=index).contains(&raft.status().first))
-            {
+            // A manager that learns of an erasure from a snapshot has no entries to drop, but its
+            // log files still hold them.
+            let index = erasure_index(store);
+            let has_old_files = had_state && index > known_index;
+            if has_old_files || index.is_some_and(|it| (1..=it).contains(&raft.status().first)) {
                 // Persist the rotation request before dropping those entries. After a crash, they
                 // would be the only other sign that a rotation is needed.
                 match self.keys.request_rotation() {
-                    Ok(()) => raft.drop_applied_entries(),
+                    Ok(()) => {
+                        known_index = index;
+                        raft.drop_applied_entries();
+                    }
                     Err(error) => tracing::error!(%error, "cannot request data key rotation"),
                 }
                 thread::park_timeout(COMPACTION_POLL_INTERVAL);

@@ -6,7 +6,7 @@
 //! undo a concurrent root change. During a root CA rotation, it re-encrypts both CA keys.
 //!
 //! Earlier log entries and database files still hold the key as it was. The transaction therefore
-//! leaves a record, from which each manager learns to erase them ([`reencrypted_at`]).
+//! leaves a record, from which each manager learns to erase them ([`request_erasure`]).
 //!
 //! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
 //! while an Engine is a manager. Engines are recognized by their node description.
@@ -17,11 +17,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::{Request, Response, Status};
 
+use super::dek_rotation::request_erasure;
 use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{
-    Actor, DescribeRequest, ProtectRootKeyRequest, RootKeyReencryption, RootKeyState,
-    StatusResponse,
+    Actor, DescribeRequest, ProtectRootKeyRequest, RootKeyState, StatusResponse,
 };
 use crate::api::types::{Cluster, ClusterSpec, Node, NodeRole, RootCa};
 use crate::identity::auth::actor;
@@ -32,16 +32,10 @@ use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::update_keeping_spec;
 use crate::services::model::history::{self, ClusterEvent};
 use crate::services::server::store_status;
-use crate::storage::{By, Query, Source as _, Store, StoreError, StoreObject as _, Tx};
+use crate::storage::{By, Store, StoreError, StoreObject as _, Tx};
 
 /// The longest that an unresponsive manager delays a rotation that changes nothing.
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Returns the last log index before the latest re-encryption of the CA key, if there was one.
-pub(super) fn reencrypted_at(store: &Store) -> Option<u64> {
-    let records = store.view(|view| view.find_records(Query::<RootKeyReencryption>::all()));
-    Some(records.ok()?.pop()?.version)
-}
 
 /// An error re-encrypting the CA key, which is left unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -292,7 +286,7 @@ fn reencrypt_keys(
 
     // The record tells every manager to erase the key's previous form from its log and database.
     update_keeping_spec(tx, cluster)?;
-    tx.put_record(&RootKeyReencryption {}, ())?;
+    request_erasure(tx)?;
     Ok(true)
 }
 
@@ -320,6 +314,7 @@ mod tests {
     use crate::api::roles::Role;
     use crate::api::types::{EngineDescription, NodeDescription, RootRotation};
     use crate::identity::testutil::{TestCluster, TestNode};
+    use crate::services::keys::dek_rotation::erasure_index;
     use crate::storage::testutil::TestStore;
 
     struct Fixture {
@@ -444,12 +439,12 @@ mod tests {
                 .get_or_insert_default();
             config.signing_ca_key.clone_from(&key);
             fixture.store.update(|tx| tx.update(cluster)).await.unwrap();
-            let erased_before = reencrypted_at(&store);
+            let erased_before = erasure_index(&store);
 
             assert!(service.protect().await.unwrap());
             let encoded = read().encode_to_vec();
             assert!(!encoded.windows(key.len()).any(|bytes| bytes == key));
-            assert!(reencrypted_at(&store) > erased_before);
+            assert!(erasure_index(&store) > erased_before);
             assert!(!service.protect().await.unwrap());
         }
     }

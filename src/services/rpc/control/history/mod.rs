@@ -10,6 +10,7 @@ use crate::api::admin::history_server::History;
 use crate::api::admin::*;
 use crate::api::types::{Config, Secret};
 use crate::services::controllers::retention;
+use crate::services::keys::dek_rotation::request_erasure;
 use crate::services::model::history::{self, Verb, query};
 use crate::storage::{Table, Tx};
 
@@ -82,6 +83,9 @@ impl ControlService {
             history::append(tx, purge)
         };
         let erased = retention::erase(&self.store, &newest.kind, &newest.name, note).await?;
+
+        // This needs a transaction of its own, because the log entry of a deletion holds the object.
+        self.store.update(request_erasure).await?;
         Ok(PurgeHistoryResponse {
             erased_records: erased as u64,
             still_exists,
