@@ -107,7 +107,7 @@ fn from_env() -> anyhow::Result<Option<Passphrase>> {
 /// Warns on standard error if a backup needs a root CA passphrase and none is set.
 pub fn warn_if_ca_passphrase_missing(manifest: &Manifest) {
     if manifest.ca_key_encrypted
-        && !CaPassphrases::from_env().is_ok_and(|passphrases| passphrases.has_current())
+        && !CaPassphrases::from_env().is_ok_and(|passphrases| passphrases.is_set())
     {
         eprintln!(
             "Warning: the root CA key in this backup is encrypted, and the backup does not hold its \

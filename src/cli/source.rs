@@ -5,14 +5,16 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use tempfile::TempDir;
 
 use super::output::error_chain;
 use super::progress::ByteProgress;
-use crate::identity::{NodeKey, UnlockKey};
+use crate::identity::keys::ca_key::CaKeyError;
+use crate::identity::{CaPassphrases, NodeKey, UnlockKey};
 use crate::node::offline::node_files;
+use crate::services::model::cluster::default_cluster;
 use crate::storage::RaftStoreOptions;
 use crate::storage::backup::{Backup, BackupError, Passphrase, restore};
 use crate::storage::dir::state_dir::{StateDir, is_backup};
@@ -51,7 +53,9 @@ impl Source {
         // If a damaged backup does not open, these checks tell best which file is to blame.
         let inspection = open_inspection(path, keys);
         if inspection.is_err() && is_backup(path) {
-            check_without_key(&Backup::open(path, None)?)?;
+            let backup = Backup::open(path, None)?;
+            check_without_key(&backup)?;
+            NodeKey::of_backup(&backup, keys)?;
         }
         Ok(Source::from(inspection?))
     }
@@ -106,6 +110,33 @@ impl Source {
             }
         }
         Ok(verification)
+    }
+
+    /// Fails if the environment has a KEK, and the root CA key needs another one. The verification
+    /// reports a cluster object that is unreadable.
+    pub fn check_kek(&self) -> anyhow::Result<()> {
+        let store = self.inspection.store();
+        let Ok(Some(cluster)) = store.and_then(|store| store.view(default_cluster)) else {
+            return Ok(());
+        };
+
+        let root = cluster.root_ca();
+        let is_locked = |passphrases: &CaPassphrases| {
+            let mut keys = [&root.ca_key, &root.root_rotation().ca_key].into_iter();
+            keys.any(|key| matches!(passphrases.open(key), Err(CaKeyError::Locked)))
+        };
+        if !is_locked(&CaPassphrases::default()) {
+            return Ok(());
+        }
+
+        let passphrases = CaPassphrases::from_env()?;
+        ensure!(
+            !passphrases.is_set() || !is_locked(&passphrases),
+            "the given KEK does not open the root CA key, without which no node can join or renew \
+             its certificate; set SWARM_ROOT_CA_PASSPHRASE_FILE to a file with the passphrase that \
+             the cluster had when this state was saved"
+        );
+        Ok(())
     }
 
     /// Checks a backup as a restore does.

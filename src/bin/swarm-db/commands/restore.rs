@@ -8,6 +8,7 @@ use super::Outcome;
 use crate::restore_source::Source;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::cli::source;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
 use swarm_manager::node::daemon::{Adopted, adopt_address, start_remedy};
@@ -63,6 +64,14 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let advice = adopted.advice(staging.path(), &backup.manifest)?;
     let next = start_remedy(staging.path())?;
     staging.commit()?;
+
+    // The restored state is right, so a wrong KEK must only be replaced before the start.
+    if backup.manifest.ca_key_encrypted
+        && let Ok(restored) = source::Source::open(&args.dir, &keys, None)
+        && let Err(error) = restored.check_kek()
+    {
+        eprintln!("Warning: {error:#}.");
+    }
 
     let _ = io::stdout().write_all(report(&backup, adopted, &advice, next, &args.dir).as_bytes());
     Ok(Outcome::Success)

@@ -27,7 +27,8 @@ Examples:
 
 Reads every file in full and shows progress on a terminal. A backup passes only if
 `swarm-db restore` would accept it.
-Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened.";
+Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened, or if a KEK is
+set and does not open the root CA key.";
 
 /// The remedy if the raft log and the database make up for each other's corrupt records.
 const ADVICE_NO_DATA_LOST: &str =
@@ -76,6 +77,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 
     let index_is_clean = index.as_ref().is_none_or(|index| index.is_clean());
     let is_clean = verification.is_clean() && index_is_clean;
+    if is_clean {
+        inspection.source.check_kek()?;
+    }
+
     let output = Output {
         clean: is_clean,
         verification: &verification,

@@ -241,6 +241,7 @@ fn check(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<String> {
     if let Some(fault) = source.verify(path, &[])?.faults.last() {
         bail!("{}; {}", fault.reason, verdict::remedy(path));
     }
+    source.check_kek()?;
     Ok(report)
 }
 
