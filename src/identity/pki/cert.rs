@@ -312,6 +312,30 @@ impl Certificate {
         check_ca_key(&self.public_key_info)
     }
 
+    /// Checks that the private key of this CA certificate is of a kind with which we can sign. The
+    /// limits for RSA are narrower than those for verifying.
+    pub fn check_signing_key(&self) -> Result<(), CertError> {
+        use x509_parser::public_key::PublicKey;
+
+        self.check_ca_algorithms()?;
+        let (_, info) = x509_parser::x509::SubjectPublicKeyInfo::from_der(&self.public_key_info)
+            .map_err(|_| CertError::KeyAlgorithm)?;
+        let Ok(PublicKey::RSA(key)) = info.parsed() else {
+            return Ok(());
+        };
+
+        let bits = key.key_size();
+        if ![2048, 3072, 4096].contains(&bits) {
+            let reason = format!("{bits} bits; signing needs 2048, 3072 or 4096");
+            return Err(CertError::RsaKey(reason));
+        }
+        if let Ok(exponent @ ..65537) = key.try_exponent() {
+            let reason = format!("exponent {exponent}; signing needs at least 65537");
+            return Err(CertError::RsaKey(reason));
+        }
+        Ok(())
+    }
+
     fn to_rustls(&self) -> CertificateDer<'_> {
         CertificateDer::from(self.der.as_slice())
     }

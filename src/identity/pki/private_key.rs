@@ -743,4 +743,26 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn certificate_tells_whether_its_key_can_sign() {
+        use crate::identity::pki::cert::Certificate;
+
+        let dir = tempfile::tempdir().unwrap();
+        for (key, can_sign) in [
+            ("ec -pkeyopt ec_paramgen_curve:P-384", true),
+            ("ec -pkeyopt ec_paramgen_curve:P-521", false),
+            ("rsa:2048", true),
+            ("rsa:2048 -pkeyopt rsa_keygen_pubexp:3", false),
+            ("rsa:2304", false),
+        ] {
+            let line = format!("req -x509 -nodes -subj /CN=ca -keyout key -out cert -newkey {key}");
+            openssl_ok(dir.path(), &Vec::from_iter(line.split(' ')));
+
+            let bundle = Certificate::parse_bundle(&read(dir.path(), "cert")).unwrap();
+            assert_eq!(bundle[0].check_signing_key().is_ok(), can_sign, "{key}");
+            let signer = PrivateKey::from_pem(&read(dir.path(), "key")).and_then(|it| it.signer());
+            assert_eq!(signer.is_ok(), can_sign, "{key}");
+        }
+    }
 }

@@ -35,6 +35,8 @@ pub(super) struct Manager {
     pub root_certificate: Option<Validity>,
     /// Whether the root CA key is encrypted with a passphrase that this manager does not have.
     pub lacks_root_passphrase: bool,
+    /// The reason why the root CA key cannot sign; empty if it can.
+    pub root_key_fault: String,
     /// The address usage of each network, which only the leader knows.
     pub networks: Vec<NetworkUsage>,
     pub services_sharing_addresses: Vec<String>,
@@ -59,6 +61,7 @@ impl From<ManagerFacts> for Manager {
             node_certificate: facts.node_certificate,
             root_certificate: facts.root_certificate,
             lacks_root_passphrase: facts.lacks_root_passphrase,
+            root_key_fault: facts.root_key_fault,
             networks: facts.networks,
             services_sharing_addresses: facts.services_sharing_addresses,
             host: facts.host.unwrap_or_default(),

@@ -74,6 +74,10 @@ pub(super) enum Kind {
     /// node can join or renew its certificate while that manager leads.
     #[strum(serialize = "manager_unhealthy")]
     RootPassphraseMissing,
+    /// Critical. A manager cannot sign with the root CA key, which is malformed or of an unsupported
+    /// kind.
+    #[strum(serialize = "manager_unhealthy")]
+    RootKeyUnusable,
     /// Warning. A manager cannot bind `listen-metrics` or `listen-ui`, and keeps trying.
     #[strum(serialize = "manager_unhealthy")]
     MonitoringPortTaken,
@@ -291,6 +295,7 @@ mod tests {
             Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),
+            Kind::RootKeyUnusable => NoCommand("the operator chooses the state to return to"),
             Kind::MonitoringPortTaken => NoCommand("the operator chooses which port to change"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => Run(

@@ -53,6 +53,7 @@ use crate::raft::contact;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::cluster::default_cluster;
 use crate::services::rpc::admin::AdminService;
+use crate::services::rpc::ca::signer::find_key_fault;
 use crate::services::rpc::dispatcher::Dispatcher;
 use crate::services::server::old_hosts::OldHosts;
 use crate::storage::dir::space::{Allowance, FreeSpace};
@@ -324,6 +325,7 @@ impl FactSources {
                 .filter_map(|network| self.ipv4_usage(network))
                 .collect(),
             lacks_root_passphrase: self.lacks_root_passphrase(),
+            root_key_fault: self.root_key_fault().unwrap_or_default(),
             host: None,
             old_hosts: self.old_hosts.callers(),
             missing_plugins: BTreeMap::new(),
@@ -350,6 +352,11 @@ impl FactSources {
         };
         let passphrases = self.security.ca_passphrases().at_next_start();
         passphrases.open(signing_key).is_err()
+    }
+
+    fn root_key_fault(&self) -> Option<String> {
+        let cluster = self.admin.store.view(default_cluster).ok()??;
+        find_key_fault(cluster.root_ca(), &self.security)
     }
 
     /// Looks up the drivers in use. Blocks on disk I/O and on the Engine.

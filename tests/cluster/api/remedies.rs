@@ -6,7 +6,7 @@ use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::time;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{Cluster, InternalRaftRequest, StoreAction, StoreActionKind, Task};
-use swarm_manager::identity::NodeKey;
+use swarm_manager::identity::{NodeKey, RootCa};
 use swarm_manager::storage::db::ColumnFamily;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::store::ReadTx;
@@ -116,6 +116,20 @@ fn manager_without_the_root_passphrase_is_reported_until_it_has_it() {
 
     std::fs::write(&file, "secret").unwrap();
     wait_no_findings(&leader);
+}
+
+#[test]
+fn root_key_that_cannot_sign_is_critical() {
+    let mut node = start(&[]);
+    tamper(&mut node, |view| {
+        let mut cluster = Cluster::clone(&view.find::<Cluster>(By::All).unwrap()[0]);
+        let other = RootCa::generate(time::system_now()).unwrap();
+        cluster.root_ca.as_mut().unwrap().ca_key = other.signing_pem().unwrap().1.to_vec();
+        Target::Cluster(cluster)
+    });
+
+    let findings = wait_findings(&node, EXIT_CRITICAL, &["manager_unhealthy"]);
+    assert_contains(&findings[0].to_string(), "certificate key mismatch");
 }
 
 #[test]

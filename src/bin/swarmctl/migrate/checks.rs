@@ -19,6 +19,7 @@ use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::volume_access_mode::Scope;
 use swarm_manager::api::types::volume_publish_status::State as PublishState;
 use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
+use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::services::model::budget;
 use swarm_manager::services::model::csi::full_name;
 use swarm_manager::services::model::volumes::spec::{has_affinity, lacks_setting};
@@ -200,7 +201,24 @@ pub fn check_engines_allowed(state: &State, severity: Severity) -> Vec<Finding> 
     findings.0
 }
 
+/// Checks that `swarmd` can issue certificates. An Engine shows only the root's certificate, which
+/// tells the kind of its key. `swarmd` loads the key itself before it takes over.
+fn check_root_ca(findings: &mut Findings, cluster: &Cluster) {
+    let roots = Certificate::parse_bundle(&cluster.root_ca().ca_cert).unwrap_or_default();
+    let is_external = !cluster.spec().ca_config().external_cas.is_empty();
+    let signer = roots.first().filter(|_| !is_external);
+    let error = signer.and_then(|root| root.check_signing_key().err());
+    findings.add(
+        Severity::Blocker,
+        "swarmd cannot sign with the root CA",
+        error.map(|error| error.to_string()),
+        "Run `docker swarm ca --rotate`, which makes a root with a P-256 key.",
+    );
+}
+
 fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    check_root_ca(findings, &inventory.cluster);
+
     if let Some(obstacle) = &inventory.pairing_obstacle {
         let host = ["this host".to_owned()];
         findings.add(

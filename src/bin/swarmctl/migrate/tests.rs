@@ -174,6 +174,24 @@ fn force_accepts_risks_but_not_blockers() {
 }
 
 #[test]
+fn root_that_swarmd_cannot_sign_with_is_a_blocker() {
+    let dir = tempfile::tempdir().unwrap();
+    for (curve, is_blocked) in [("P-256", false), ("P-521", true)] {
+        let line = format!(
+            "req -x509 -nodes -subj /CN=ca -keyout key -newkey ec -pkeyopt ec_paramgen_curve:{curve}"
+        );
+        let mut openssl = std::process::Command::new("openssl");
+        let output = openssl.args(line.split(' ')).current_dir(&dir).output();
+        let mut inventory = Inventory::default();
+        inventory.cluster.root_ca.get_or_insert_default().ca_cert = output.unwrap().stdout;
+
+        let findings = finding_summaries(ToSwarmd, &mixed_group(), &inventory);
+        let blocker = "Blocker: swarmd cannot sign with the root CA";
+        assert_eq!(findings[0].starts_with(blocker), is_blocked, "{findings:?}");
+    }
+}
+
+#[test]
 fn revert_needs_engines_with_a_free_port() {
     let (mut state, mut inventory) = (mixed_group(), Inventory::default());
     inventory.removed_nodes = Some(Vec::new());

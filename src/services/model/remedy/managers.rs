@@ -229,6 +229,11 @@ pub enum ManagerRemedy {
                      with the cluster's passphrase, then run `systemctl reload swarmd`"
     )]
     SetRootPassphrase,
+    #[strum(
+        to_string = "return to Docker's managers or to a backup with a usable key, and rotate the \
+                     root CA there"
+    )]
+    ReplaceRootKey,
     #[strum(to_string = "finish the migration with `swarmctl migrate`")]
     FinishMigration,
     #[strum(to_string = "upgrade the package `swarmd` there")]

@@ -161,6 +161,21 @@ pub(super) fn check_root_passphrase(checks: &mut Checks<'_>, manager: &Manager) 
     checks.add(Kind::RootPassphraseMissing, severity, name, message, fix);
 }
 
+pub(super) fn check_root_key(checks: &mut Checks<'_>, manager: &Manager) {
+    let fault = &manager.root_key_fault;
+    if fault.is_empty() {
+        return;
+    }
+
+    let name = checks.facts.node_name(&manager.status.node_id);
+    let message = format!(
+        "manager {name} cannot sign with the root CA key, so no node can join or renew its \
+         certificate: {fault}"
+    );
+    let fix = [ManagerRemedy::ReplaceRootKey];
+    checks.add(Kind::RootKeyUnusable, Critical, name, message, fix);
+}
+
 pub(super) fn check_certificates(checks: &mut Checks<'_>) {
     let facts = checks.facts;
     for manager in facts.managers() {

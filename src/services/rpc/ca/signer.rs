@@ -223,6 +223,19 @@ pub(crate) fn external_ca(
     Ok(ExternalCa::new(security, urls, &trusted)?)
 }
 
+/// Returns the reason why no manager can sign with the stored key. A missing passphrase and an
+/// expired root are no such reasons, because they have remedies of their own.
+pub(crate) fn find_key_fault(root: &StoredRoot, security: &SecurityConfig) -> Option<String> {
+    let now = security.clock().now();
+    match load_local_signer(root, security.ca_passphrases(), Duration::ZERO, now).err()? {
+        error @ (LoadError::CaKey(CaKeyError::Key(_))
+        | LoadError::Root(
+            RootCaError::MalformedKey | RootCaError::KeyMismatch | RootCaError::Issue(_),
+        )) => Some(error.to_string()),
+        _ => None,
+    }
+}
+
 /// Loads the local signer from the stored root. During a rotation the new key signs, and its
 /// cross-signed certificate is the intermediate.
 pub(crate) fn load_local_signer(

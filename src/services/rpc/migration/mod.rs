@@ -17,6 +17,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use super::ca::signer::find_key_fault;
 use super::control::{ControlResult, check_engine_promotion};
 use super::dispatcher::Dispatcher;
 use crate::api::admin::migration_server::{Migration, MigrationServer};
@@ -36,6 +37,7 @@ use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::leader::scan::SharedScan;
 use crate::services::leader::{LeaderService, Ready, Serving, Term};
 use crate::services::members::find_engine_manager;
+use crate::services::model::cluster::default_cluster;
 use crate::services::model::engine_key::{self, Replacement};
 use crate::services::model::volumes::awaited;
 use crate::services::model::workload::Workload;
@@ -100,6 +102,18 @@ impl MigrationService {
         nodes.map_err(store_status)
     }
 
+    /// Fails if this manager could issue no certificate, as the Engines that it replaces can.
+    fn require_signer(&self) -> Result<(), Status> {
+        let cluster = self.store.view(default_cluster).map_err(store_status)?;
+        match cluster.and_then(|cluster| find_key_fault(cluster.root_ca(), &self.security)) {
+            Some(fault) => Err(Status::failed_precondition(format!(
+                "swarmd cannot sign with the root CA key: {fault}; run `swarmctl migrate --revert` \
+                 and `docker swarm ca --rotate`, and migrate again"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Locks out other role changes, or fails if one is in progress.
     fn begin_role_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
         self.role_change.try_lock().map_err(|_| {
@@ -132,6 +146,7 @@ impl MigrationService {
     /// Removes the Engine managers from the raft group one at a time, then makes them all workers.
     async fn demote(self) -> Result<(), Status> {
         let _guard = self.begin_role_change()?;
+        self.require_signer()?;
         let managers = self.nodes_with_role(NodeRole::Manager)?;
         let engines = managers.iter().filter(|node| is_docker_engine(node));
         let engine_ids: Vec<String> = engines.map(|node| node.id.clone()).collect();
@@ -316,6 +331,7 @@ impl Migration for MigrationService {
         &self,
         _request: Request<RequestLeadershipRequest>,
     ) -> Result<Response<RequestLeadershipResponse>, Status> {
+        self.require_signer()?;
         self.member.request_leadership();
         Ok(Response::new(RequestLeadershipResponse {}))
     }
