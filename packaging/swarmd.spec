@@ -19,7 +19,7 @@ Contains the manager (swarmd), its client (swarmctl) and the offline tool
 swarm-db. Installing the package starts nothing and does not change Docker.
 
 %install
-install -Dm644 %{stage}/share/swarmd/swarmd.toml %{buildroot}/etc/swarmd/swarmd.toml
+install -Dm600 %{stage}/share/swarmd/swarmd.toml %{buildroot}/etc/swarmd/swarmd.toml
 cp -a %{stage} %{buildroot}/usr
 
 %post -f %{repository}/packaging/scripts/postinst

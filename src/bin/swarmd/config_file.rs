@@ -89,6 +89,11 @@ fn load(explicit_path: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
         Err(error) if explicit_path.is_none() && error.kind() == io::ErrorKind::NotFound => {
             return Ok(Vec::new());
         }
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => bail!(
+            "cannot read {}: {error}; run swarmd as root, or without these settings: add \
+             `--config /dev/null`",
+            path.display()
+        ),
         text => text.with_context(|| format!("cannot read {}", path.display()))?,
     };
 
