@@ -196,8 +196,9 @@ pub enum ManagerRemedy {
     )]
     ScheduleBackups,
     #[strum(
-        to_string = "in /etc/swarmd/swarmd.toml, set a backup-command that copies $BACKUP to \
-                     another host, then run `systemctl reload swarmd`"
+        to_string = "in /etc/swarmd/swarmd.toml, set a backup-passphrase-file and a backup-command \
+                     that copies $BACKUP to another host, then run `systemctl reload swarmd`; keep \
+                     a copy of the passphrase elsewhere"
     )]
     CopyBackups,
     #[strum(
