@@ -17,6 +17,7 @@ use crate::identity::enroll::start::read_subject;
 use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
+use crate::services::backups::unprotected;
 use crate::storage::RaftStoreOptions;
 use crate::storage::dir::quarantine;
 use crate::storage::dir::remedy::Remedy;
@@ -67,6 +68,7 @@ pub(crate) fn check_recoverable(dir: &StateDir) -> Result<(), PreflightError> {
 /// join as a new node.
 pub(crate) async fn check_join_flags(
     dir: &StateDir,
+    backup_dir: Option<PathBuf>,
     security: &SecurityConfig,
     addr: &str,
     token: &JoinToken,
@@ -88,6 +90,7 @@ pub(crate) async fn check_join_flags(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
+            unprotected::delete_own(dir, backup_dir, credentials.node_id()).await;
             PendingJoin::default().write(dir)?;
             disposal::give_up(dir, Cause::NodeRemoved)?;
             Ok(IdentityState::Quarantined)

@@ -1,6 +1,7 @@
 //! Startup and shutdown of a node: identity first, then the manager, then the agent.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -39,6 +40,8 @@ pub struct Node {
     /// The supervisor's fatal error.
     failed: watch::Receiver<Option<Arc<NodeError>>>,
     remotes: SharedRemotes,
+    /// See [`Supervisor::is_leaving_by_force`].
+    is_leaving_by_force: Arc<AtomicBool>,
     /// Stops the supervisor, certificate renewal and other background tasks.
     cancel: CancellationToken,
     /// Holds the directory lock until all writers have stopped.
@@ -87,6 +90,7 @@ impl Node {
         let renew = renewer.trigger();
 
         // Start the first manager here, so that its failure fails the node's start.
+        let is_leaving_by_force = Arc::new(AtomicBool::new(false));
         let supervisor = Supervisor {
             config: config.clone(),
             state_dir: state_dir.clone(),
@@ -95,6 +99,7 @@ impl Node {
             renew: renew.clone(),
             renewals: renewer.status(),
             running,
+            is_leaving_by_force: is_leaving_by_force.clone(),
             cancel: cancel.clone(),
         };
         supervisor.quarantine_raft_data_if_worker().await?;
@@ -150,6 +155,7 @@ impl Node {
             agent,
             running: manager_rx,
             supervision,
+            is_leaving_by_force,
             failed,
             remotes,
             security,
@@ -196,6 +202,12 @@ impl Node {
     /// Demotes this node and waits until its manager has stopped. Does nothing on a worker.
     pub(super) async fn demote(&self) -> Result<(), LeaveError> {
         leave::demote(&self.security, &self.running).await
+    }
+
+    /// Like [`Node::demote`], for a forced leave, which keeps the node's backups.
+    pub(super) async fn demote_keeping_backups(&self) -> Result<(), LeaveError> {
+        self.is_leaving_by_force.store(true, Ordering::Relaxed);
+        self.demote().await
     }
 
     /// Stops the node and erases its state. With `force`, quarantines a manager's state instead.
@@ -267,7 +279,9 @@ pub(super) async fn checked_identity(
     if let (Some(addr), Some(token)) = (&config.join_addr, &config.join_token) {
         let addr = addresses::with_default_port(addr);
         let token = JoinToken::parse(token).map_err(StartError::Token)?;
-        let state = preflight::check_join_flags(state_dir, &security, &addr, &token).await?;
+        let backup_dir = config.backups.directory.clone();
+        let state =
+            preflight::check_join_flags(state_dir, backup_dir, &security, &addr, &token).await?;
         if state == IdentityState::Quarantined {
             return Ok((load_identity(config, state_dir, None).await?, true));
         }

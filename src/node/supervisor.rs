@@ -8,6 +8,7 @@
 //! that regains the role never bootstraps a second group.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,7 +23,9 @@ use super::error::NodeError;
 use super::interim::StartFailure;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::admin::HostFacts;
+use crate::api::naming::is_docker_engine;
 use crate::api::roles::Role;
+use crate::api::types::{Node, NodeRole};
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
 use crate::identity::tls::connect::control_channel;
@@ -30,12 +33,13 @@ use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::RecoveryRequest;
 use crate::raft::membership::start_mode::StartError;
 use crate::runtime::{Backoff, blocking};
+use crate::services::backups::unprotected;
 use crate::services::rpc::control::DirectReader;
 use crate::services::server::bind_remote;
-use crate::storage::Store;
 use crate::storage::backup::mirror;
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
+use crate::storage::{By, Store};
 
 /// The timeout of each renewal by which a removed member checks whether it was demoted.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);
@@ -80,6 +84,8 @@ pub(crate) struct Supervisor {
     pub renewals: watch::Receiver<RenewalStatus>,
     /// Publishes the running manager.
     pub running: watch::Sender<Option<RunningManager>>,
+    /// Set once a forced leave has begun, whose demotion must delete no backup.
+    pub is_leaving_by_force: Arc<AtomicBool>,
     pub cancel: CancellationToken,
 }
 
@@ -103,6 +109,26 @@ enum StopReason {
     /// The manager must reopen its storage, after an unusable snapshot or a full disk.
     Restart,
     Failed(ManagerError),
+}
+
+/// The managers that carry on after this one.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Successors {
+    Swarmd,
+    /// Some may be Docker Engines, as in a revert. They keep neither the history nor backups, so
+    /// this node's backups may be the last.
+    MaybeEngines,
+}
+
+impl Successors {
+    fn read(store: &Store) -> Successors {
+        match store.view(|view| view.find::<Node>(By::Role(NodeRole::Manager))) {
+            Ok(managers) if !managers.iter().any(|node| is_docker_engine(node)) => {
+                Successors::Swarmd
+            }
+            _ => Successors::MaybeEngines,
+        }
+    }
 }
 
 impl Supervisor {
@@ -273,6 +299,7 @@ impl Supervisor {
             let reason = self.wait_for_stop(&manager).await;
             self.running.send_replace(None);
             let is_rolled_back = manager.member().status().is_rolled_back;
+            let successors = Successors::read(manager.store());
             let stopped = manager.stop().await;
 
             match reason {
@@ -290,7 +317,7 @@ impl Supervisor {
                 }
                 StopReason::Removed => {
                     tracing::info!("removed from the raft group");
-                    self.after_removal(is_rolled_back).await?;
+                    self.after_removal(is_rolled_back, successors).await?;
                 }
             }
         }
@@ -378,7 +405,11 @@ impl Supervisor {
 
     /// Gives up the raft data of a member that its group has removed. Data that may be the last copy
     /// of a write stays in place until the node knows whether it was demoted.
-    async fn after_removal(&self, is_rolled_back: bool) -> Result<(), NodeError> {
+    async fn after_removal(
+        &self,
+        is_rolled_back: bool,
+        successors: Successors,
+    ) -> Result<(), NodeError> {
         self.give_up_raft_data(Cause::MemberRemoved { is_rolled_back })
             .await?;
 
@@ -387,6 +418,15 @@ impl Supervisor {
             if self.security.current().role() == Role::Worker {
                 tracing::info!("demoted to worker");
                 fail::fail_point!("supervisor::demoted");
+
+                // The backups go first. After a crash in between, the raft data is quarantined, so
+                // those that remain are no more readable than the state.
+                let is_forced = self.is_leaving_by_force.load(Ordering::Relaxed);
+                if successors == Successors::Swarmd && !is_forced {
+                    let directory = self.config.backups.directory.clone();
+                    let node_id = self.security.current().node_id().to_owned();
+                    unprotected::delete_own(&self.state_dir, directory, &node_id).await;
+                }
                 self.give_up_raft_data(Cause::Demoted { is_confirmed: true })
                     .await?;
             } else if !self.cancel.is_cancelled() {
@@ -404,5 +444,31 @@ impl Supervisor {
             self.security.set_epoch(None);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn backups_outlast_a_demotion_in_favour_of_an_engine() {
+        let store = TestStore::new();
+        for (role, version, expected) in [
+            (NodeRole::Manager, "swarmd/0.9.0", Successors::Swarmd),
+            (NodeRole::Worker, "28.5.1", Successors::Swarmd),
+            (NodeRole::Manager, "28.5.2", Successors::MaybeEngines),
+        ] {
+            let mut node = Node {
+                id: crate::api::ids::new_id(),
+                role: role as i32,
+                ..Default::default()
+            };
+            let description = node.description.get_or_insert_default();
+            description.engine.get_or_insert_default().engine_version = version.into();
+            store.update(|tx| tx.create(node)).await.unwrap();
+            assert_eq!(Successors::read(&store.store()), expected, "{version}");
+        }
     }
 }

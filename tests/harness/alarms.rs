@@ -77,7 +77,7 @@ fn is_true_line(line: &str, work: &Work) -> bool {
         // The manager does wait for its key.
         Work::LockedReboot(_) => &["node is locked"],
         Work::Demotion => &[
-            // A demotion deletes no backups, and these give away the cluster's secrets.
+            // A demotion keeps the backups that an operator has made, and these give away the cluster's secrets.
             "node is no manager, but has unencrypted backups",
             // With autolock, the Engine must reach its own manager, and tries the others too.
             "demotion deferred: the host's Engine has no new key yet",

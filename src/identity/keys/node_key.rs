@@ -55,7 +55,10 @@ impl NodeKey {
         let name = backup.path.join(paths::KEY).display().to_string();
 
         let created = time::rfc3339_secs(backup.header.created_unix_s);
-        let mut valid_when = format!("at {created}, when the backup was made");
+        let mut valid_when = match backup.manifest.locked_unix_s.map(time::rfc3339_secs) {
+            Some(locked) => format!("at {locked}, when autolock was applied to the backup"),
+            None => format!("at {created}, when the backup was made"),
+        };
         if let Some(fingerprint) = &backup.manifest.unlock_key_fingerprint {
             valid_when +=
                 &format!(" (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)");

@@ -1,8 +1,8 @@
 //! The warning about backups that a former manager still has.
 //!
-//! A demotion erases the raft data, but deletes no backup: that may be the only one from before a
-//! mistake. An unencrypted backup holds the secrets, the CA key and the manager token, however, and
-//! workers are often less well guarded than managers. So `docker info` and the log name its directory.
+//! A confirmed demotion deletes the node's unencrypted scheduled backups on its local disks, but no
+//! others. An unencrypted backup holds the secrets, the CA key and the manager token, and workers are
+//! often less well guarded than managers. So `docker info` and the log name its directory.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -50,7 +50,7 @@ pub(super) async fn report(
             && role != Some(Role::Manager)
             && let Some(cluster_id) = &cluster_id
         {
-            let backups = finder.find(cluster_id).await;
+            let backups = finder.find(cluster_id, /* locking_node_id */ None).await;
             let parents = backups.iter().filter_map(|path| Path::new(path).parent());
             directories.extend(parents.map(Path::to_owned));
         }

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,9 +14,11 @@ use super::context::{Context, Live};
 use super::mirror::Mirror;
 use super::mount::{Location, Record};
 use super::scrub::{self, Scrubber};
+use super::unprotected::Locking;
 use super::unsaved::{self, Unsaved};
 use super::{BackupFailure, POLL_INTERVAL, configured_passphrase, unix_now, unprotected};
 use crate::api::types::Service;
+use crate::identity::Kek;
 use crate::runtime::{blocking, sleep_aligned};
 use crate::services::model::history::{Row, each_change_from};
 use crate::storage::backup::{self, Backup, BackupError, BackupHeader, BackupStatus, ListedBackup};
@@ -40,7 +43,8 @@ pub(crate) struct DirectoryStatus {
     pub newest: Option<BackupHeader>,
     /// This manager's backups in the default directory that are known to be damaged.
     pub damaged: Vec<PathBuf>,
-    /// The paths of the backups that need neither an unlock key nor a passphrase.
+    /// The paths of the backups that need neither an unlock key nor a passphrase, and that autolock
+    /// does not change.
     pub unprotected: Vec<String>,
     /// Whether the default directory is on a local disk, and no command copies backups from it.
     pub stays_on_host: bool,
@@ -62,6 +66,8 @@ pub(super) struct Directory {
     changed: Notify,
     /// Whether the directory is on its mount, and has been listed there.
     is_listed: watch::Sender<bool>,
+    /// Whether an earlier scheduled backup could not be locked, and must therefore be reported.
+    has_locking_failed: AtomicBool,
     started: Instant,
     /// The applied index at that time.
     applied_at_start: u64,
@@ -76,6 +82,7 @@ impl Directory {
             unsaved: Mutex::default(),
             changed: Notify::new(),
             is_listed: watch::Sender::new(false),
+            has_locking_failed: AtomicBool::new(false),
             started: Instant::now(),
             applied_at_start: applied,
         }
@@ -346,7 +353,10 @@ impl Directory {
             self.context.options().directory.clone(),
         );
         loop {
-            let paths = finder.find(&self.context.parts.cluster_id).await;
+            let parts = &self.context.parts;
+            let will_lock = !self.has_locking_failed.load(Ordering::Relaxed);
+            let locking_node_id = will_lock.then_some(parts.node_id.as_str());
+            let paths = finder.find(&parts.cluster_id, locking_node_id).await;
             let is_settled = paths.is_empty() && self.context.unlock_key_fingerprint().is_some();
             let interval = if is_settled {
                 IDLE_RESCAN_INTERVAL
@@ -367,6 +377,52 @@ impl Directory {
                 () = rescan_due => {}
             }
         }
+    }
+
+    /// Locks this node's earlier scheduled backups while autolock is on. `in_use` returns those that
+    /// the backup command needs. Never returns.
+    pub(super) async fn lock_earlier(
+        &self,
+        in_use: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
+    ) {
+        let mut finished_for = None;
+        loop {
+            // Each new backup starts another round. It may have been begun before the key was locked,
+            // or be on a disk that was mounted late.
+            let kek = self.context.parts.security.key_file().kek();
+            let subject = Some((kek.version, self.newest()));
+            if kek.key().is_some() && finished_for != subject {
+                let result = self.lock_all(&kek, in_use.clone()).await;
+                self.has_locking_failed
+                    .store(result == Locking::Failed, Ordering::Relaxed);
+                if result != Locking::Postponed {
+                    finished_for = subject;
+                    self.notify_changed();
+                }
+            }
+            sleep_aligned(RESCAN_INTERVAL).await;
+        }
+    }
+
+    /// Makes one round of [`Directory::lock_earlier`] over all local directories.
+    async fn lock_all(
+        &self,
+        kek: &Kek,
+        in_use: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
+    ) -> Locking {
+        let parts = &self.context.parts;
+        let configured = self.context.options().directory.clone();
+        let mut result = Locking::Done;
+        for path in unprotected::local_directories(&parts.state_dir, configured).await {
+            // This counts as a backup, so that none is pruned or mirrored meanwhile.
+            let (node_id, kek, in_use) = (parts.node_id.clone(), kek.clone(), in_use.clone());
+            let lock = move |worker: &Worker| {
+                unprotected::lock_own(worker.directory(), &node_id, &kek, &in_use())
+            };
+            let locked = self.context.workers.run(Job::Backup, &path, lock).await;
+            result = result.max(locked.unwrap_or(Locking::Postponed));
+        }
+        result
     }
 
     /// Keeps the list of damaged backups current. Returns only if there is no default directory.

@@ -207,7 +207,7 @@ impl Backups {
     /// Runs all loops. Never returns.
     async fn run(&self, live: &Arc<Live>) {
         tokio::join!(
-            self.run_schedule(live),
+            self.run_writers(live),
             self.writer.run_commands(),
             self.directory.watch_mount(),
             self.directory.watch_unprotected(),
@@ -217,7 +217,8 @@ impl Backups {
         );
     }
 
-    async fn run_schedule(&self, live: &Arc<Live>) {
+    /// Finishes what the last run has left, and then runs the loops that write backups.
+    async fn run_writers(&self, live: &Arc<Live>) {
         let writer = self.writer.clone();
         blocking(move || writer.tidy()).await;
 
@@ -226,6 +227,12 @@ impl Backups {
         let writer = self.writer.clone();
         blocking(move || writer.resume_command()).await;
 
+        let writer = self.writer.clone();
+        let lock_earlier = self.directory.lock_earlier(move || writer.backups_in_use());
+        tokio::join!(lock_earlier, self.run_schedule(live));
+    }
+
+    async fn run_schedule(&self, live: &Arc<Live>) {
         let Some(path) = &self.options().directory else {
             return;
         };

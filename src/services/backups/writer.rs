@@ -295,7 +295,7 @@ impl Writer {
     }
 
     /// Returns the backups that the backup command has yet to finish with.
-    fn backups_in_use(&self) -> Vec<PathBuf> {
+    pub(super) fn backups_in_use(&self) -> Vec<PathBuf> {
         self.command
             .iter()
             .flat_map(CommandRunner::backups_in_use)

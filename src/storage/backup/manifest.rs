@@ -130,6 +130,9 @@ pub struct Manifest {
     /// The fingerprint of that unlock key, if the backup was made by a running manager.
     #[serde(default)]
     pub unlock_key_fingerprint: Option<String>,
+    /// The Unix time at which the node key was locked, if that was after the backup was made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locked_unix_s: Option<i64>,
     /// Whether the root CA key is encrypted with a passphrase.
     #[serde(default)]
     pub ca_key_encrypted: bool,
@@ -425,6 +428,7 @@ mod tests {
             raft_id: u64::MAX,
             epoch: 1,
             unlock_key_fingerprint: None,
+            locked_unix_s: None,
             ca_key_encrypted: false,
             address: "a:1".into(),
             applied_term: 1,

@@ -28,10 +28,10 @@ mod cipher;
 pub(crate) mod damaged;
 mod error;
 mod files;
+pub(crate) mod lock;
 mod manifest;
 pub mod mirror;
 mod name;
-pub(crate) mod paths;
 mod progress;
 mod read;
 pub mod restore;
@@ -52,9 +52,34 @@ pub use read::{Backup, list};
 pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;
-pub(crate) use retention::{PartialLock, prune_for_space, remove_partials};
+pub(crate) use retention::{
+    PartialLock, list_scheduled, prune_for_space, remove_finished, remove_partials,
+};
 pub use write::{Destination, Reserve, SourceInfo, prepare_directory, write};
 pub(crate) use write::{missing_space, read_small_files};
 
 /// The default backup directory of a packaged host.
 pub const PACKAGED_BACKUP_DIR: &str = "/var/backups/swarmd";
+
+/// The paths of the files outside the database, relative to a backup or a state directory.
+pub(crate) mod paths {
+    pub(crate) const CERTIFICATE: &str = "certificates/swarm-node.crt";
+    pub(crate) const KEY: &str = "certificates/swarm-node.key";
+    pub(crate) const ROOT: &str = "certificates/swarm-root-ca.crt";
+    pub(crate) const SETTINGS: &str = "node.json";
+    pub(crate) const FORMAT: &str = "raft/FORMAT";
+    pub(crate) const MANAGER_LIST: &str = "state.json";
+    /// The certificate that belongs to the key, if the node has stopped in the middle of a renewal.
+    pub(crate) const PENDING_CERTIFICATE: &str = "certificates/.swarm-node.crt";
+
+    /// All of the above.
+    pub(crate) const ALL: [&str; 7] = [
+        CERTIFICATE,
+        KEY,
+        ROOT,
+        SETTINGS,
+        FORMAT,
+        MANAGER_LIST,
+        PENDING_CERTIFICATE,
+    ];
+}

@@ -192,7 +192,10 @@ fn unshared_bytes(path: &Path) -> u64 {
 }
 
 /// Lists a node's finished scheduled backups, oldest first. Some may be damaged.
-fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, BackupError> {
+pub(crate) fn list_scheduled(
+    directory: &Path,
+    node_id: &str,
+) -> Result<Vec<ListedBackup>, BackupError> {
     let mut backups = list(directory)?;
     backups.retain(|backup| !backup.name.partial && backup.name.node_id == node_id);
     backups.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
@@ -200,7 +203,7 @@ fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, 
 }
 
 /// Removes backups such that a crash cannot leave a half-deleted one that looks complete.
-pub(super) fn remove_finished(
+pub(crate) fn remove_finished(
     directory: &Path,
     backups: Vec<ListedBackup>,
 ) -> Result<Vec<PathBuf>, BackupError> {

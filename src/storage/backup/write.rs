@@ -495,6 +495,7 @@ fn verify_checkpoint(
         objects: objects.into(),
         locked: source.locked,
         unlock_key_fingerprint: source.unlock_key_fingerprint.clone(),
+        locked_unix_s: None,
         ca_key_encrypted: is_ca_key_encrypted(&db)?,
         files: Vec::new(),
     };

@@ -215,7 +215,7 @@ async fn wait_warning(socket: &Path, directory: &str, is_expected: bool) {
 }
 
 #[tokio::test]
-async fn demoted_manager_keeps_its_unencrypted_backups_and_names_them() {
+async fn demoted_manager_keeps_its_manual_backups_and_names_them() {
     let leader = Swarmd::start(&[]);
     let socket = leader.dir.path().join("second.sock");
     let listen = format!("--listen-docker-api={}", socket.display());

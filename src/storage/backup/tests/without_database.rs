@@ -60,6 +60,7 @@ fn create(directory: &Path, day: u8, rows: &[u8], passphrase: Option<&Passphrase
         objects: Default::default(),
         locked: false,
         unlock_key_fingerprint: None,
+        locked_unix_s: None,
         ca_key_encrypted: false,
         files: writer.files,
     };
