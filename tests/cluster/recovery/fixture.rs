@@ -19,6 +19,7 @@ const RELEASE_0_6_0: Fixture = Fixture("release-0.6.0", 1_798_793_354);
 const RELEASE_0_7_0: Fixture = Fixture("release-0.7.0", 1_798_872_766);
 const RELEASE_0_8_0: Fixture = Fixture("release-0.8.0", 1_798_971_411);
 const RELEASE_0_9_0: Fixture = Fixture("release-0.9.0", 1_799_077_177);
+const UNTIDY_0_9_0: Fixture = Fixture("untidy-0.9.0", 1_799_129_891);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
 
@@ -321,6 +322,33 @@ async fn backups_of_0_6_0_are_restored() {
     offline(&node, "restore backup other");
     offline(&node, "restore encrypted-backup state");
     assert_serves_replaced_host(&mut node);
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn backup_and_ca_key_of_0_9_0_open_with_their_untidy_files() {
+    let mut node = unpack(UNTIDY_0_9_0, &[FORCE]);
+    let kek = node.dir.path().join("kek");
+    let variable = "SWARM_ROOT_CA_PASSPHRASE_FILE".to_owned();
+    node.env.push((variable, kek.display().to_string()));
+    offline(
+        &node,
+        "verify ./encrypted-backup --passphrase-file passphrase",
+    );
+    offline(
+        &node,
+        "restore ./encrypted-backup state --passphrase-file passphrase",
+    );
+
+    // A new leader leaves the key as it is, because other managers may still run version 0.9.
+    node.start_and_wait_ready();
+    assert_contains(&node.ctl(&["config", "ls"]), "settings");
+    let status = || node.ctl(&["cluster", "status"]);
+    assert_contains(&status(), "under the previous passphrase");
+
+    assert_contains(&node.ctl(&["cluster", "rotate-kek"]), "was re-encrypted");
+    std::fs::write(&kek, "battery staple\n").unwrap();
+    assert_contains(&status(), "under the passphrase");
 }
 
 /// Asserts that `state` is intact, and that a manager with the KEK of [`RELEASE_0_7_0`] serves its
