@@ -91,6 +91,40 @@ fn plan_of_a_revert_passes_without_the_setting_that_the_revert_adds() {
     assert_contains(&refusal, "Blocker: swarmd does not allow Engine managers");
 }
 
+/// Java's keytool saves a key without its public part. Each change of a role needs a certificate.
+#[test]
+fn root_key_from_keytool_signs_and_a_revert_keeps_the_scheduled_backups() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut managers = [Machine::start(&lan, Setup::Pair)];
+    let worker = Machine::start(&lan, Setup::Engine);
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().display();
+
+    managers[0].sh(&format!(
+        "cd {dir}; export DOCKER_HOST=$ENGINE
+         openssl ecparam -name prime256v1 -genkey | openssl ec -no_public -out key
+         openssl req -x509 -subj /CN=root -days 3650 -key key -out cert
+         docker swarm init --advertise-addr 192.0.2.1
+         docker swarm ca --rotate --quiet --ca-cert cert --ca-key key"
+    ));
+    managers[0].swarmd().flags.extend([
+        format!("--backup-dir={dir}/backups"),
+        "--backup-interval=24h".to_owned(),
+    ]);
+    migrate_managers(&mut managers);
+    let [manager] = &managers;
+    worker.join(manager, "worker");
+
+    let has_scheduled = format!("ls {dir}/backups/*/SCHEDULED >/dev/null && echo yes");
+    manager.wait_output(&has_scheduled, "yes");
+    swarmctl_migrate(manager, &format!("revert {BACKUPS}")).unwrap();
+    manager.wait_output("test -d $STATE/raft/db || echo erased", "erased");
+    assert_eq!(manager.sh(&has_scheduled).trim(), "yes");
+}
+
 /// Runs the script `in_between` on the manager before the revert. It prints flags for `swarm-db`.
 fn migrate_and_revert(in_between: &str) {
     if !engine_available() {

@@ -284,7 +284,9 @@ fn doctor_reports_stale_backup() {
     let node = start(&["--backup-dir", backups.to_str().unwrap()]);
     ctl(&node, "backup create");
     wait_no_findings(&node);
-    assert_contains(&ctl(&node, "doctor"), "NOTE backup_local");
+    let report = ctl(&node, "doctor");
+    assert_contains(&report, "NOTE backup_local");
+    assert_contains(&report, "backup-passphrase-file");
 
     // Make further backups fail.
     wait_for("a file replaces the directory", TIMEOUT, || {

@@ -218,3 +218,21 @@ fn failures_that_must_not_be_retried_exit_with_2() {
         assert_eq!(node.wait_exit().code(), Some(2));
     }
 }
+
+#[test]
+fn package_lets_only_root_read_the_settings() {
+    if !crate::harness::program_available("dpkg-deb") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"
+        mkdir -p prefix/share/swarmd prefix/share/zsh/site-functions
+        cp "$0/swarmd.toml" prefix/share/swarmd
+        "$0/build-deb" prefix 1.0 x86_64 .
+        dpkg-deb --contents *.deb | grep etc/swarmd/swarmd.toml"#;
+    let mut command = std::process::Command::new("sh");
+    command.args(["-ec", script, &crate::harness::repository_path("packaging")]);
+    let output = command.current_dir(&dir).output().unwrap();
+    let entry = crate::harness::stdout(output).unwrap();
+    assert_contains(&entry, "-rw------- root/root");
+}
