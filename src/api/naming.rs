@@ -20,6 +20,31 @@ pub fn is_host_image(image: &str) -> bool {
     matches!(image, "host" | "host:latest")
 }
 
+/// Returns true if the name of a local volume is the path of a host directory.
+pub fn is_directory(volume: &str) -> bool {
+    volume.starts_with('/')
+}
+
+/// Names local volumes in a message, as in "volumes a, b and directory /srv/db".
+pub fn describe_volumes(names: &[impl AsRef<str>]) -> String {
+    let names = names.iter().map(AsRef::as_ref);
+    let (paths, volumes): (Vec<&str>, Vec<&str>) = names.partition(|name| is_directory(name));
+    let kinds = [
+        (volumes, "volume", "volumes"),
+        (paths, "directory", "directories"),
+    ];
+
+    let mut phrases = Vec::new();
+    for (names, singular, plural) in kinds {
+        match names.as_slice() {
+            [] => {}
+            [name] => phrases.push(format!("{singular} {name}")),
+            _ => phrases.push(format!("{plural} {}", names.join(", "))),
+        }
+    }
+    phrases.join(" and ")
+}
+
 /// Returns the task's explicit name, or else `<service>.<slot>.<task id>`. Tasks of global services
 /// use the node ID in place of the slot.
 pub(crate) fn task_name(task: &Task) -> String {

@@ -180,7 +180,7 @@ pub(crate) fn last_in_slot(tasks: &[Arc<Task>]) -> Option<&Arc<Task>> {
 }
 
 /// Returns true for a replicated service that is not a job.
-pub(crate) fn is_replicated(service: &Service) -> bool {
+pub fn is_replicated(service: &Service) -> bool {
     matches!(service.spec().mode, Some(Mode::Replicated(_)))
 }
 

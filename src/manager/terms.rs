@@ -15,12 +15,14 @@ use crate::api::admin::UnhealthyPart;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::start::remove_pending_ca_key;
 use crate::raft::{Handle, Leadership};
-use crate::runtime::Backoff;
+use crate::runtime::{Backoff, blocking};
 use crate::services::bootstrap::{self, BootstrapConfig};
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
+use crate::services::model::volumes::shares;
 use crate::services::server::health::Liveness;
 use crate::storage::Store;
+use crate::storage::external::network;
 
 /// The initial backoff after a failed term.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -126,7 +128,7 @@ impl LeaderTermContext {
         run_term(&term, &self.services).await
     }
 
-    /// Creates the objects that a cluster must have, and re-encrypts the root CA key if this
+    /// Creates the objects and records that a cluster must have, and re-encrypts the root CA key if this
     /// manager's passphrase has changed.
     async fn set_up(&self, raft_term: u64, config: &BootstrapConfig) -> Result<(), String> {
         let objects = bootstrap::ensure_initial_objects(&self.store, config);
@@ -135,6 +137,12 @@ impl LeaderTermContext {
             .map_err(|_| format!("timed out after {} s", SETUP_TIMEOUT.as_secs()))?
             .map_err(|error| error.to_string())?;
         tracing::info!(term = raft_term, new_cluster, "leadership term started");
+
+        // The scheduler must know the shared directories before it gives homes to running tasks.
+        if blocking(network::is_mounted).await {
+            let recorded = shares::record_all(&self.store, shares::THIS_HOST);
+            recorded.await.map_err(|error| error.to_string())?;
+        }
 
         // A new cluster keeps its CA key in a file until the cluster object is stored.
         if let Err(error) = remove_pending_ca_key(&self.state_dir) {

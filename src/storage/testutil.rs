@@ -372,6 +372,10 @@ impl Source for MemorySource {
             .find(|it| it.id() == id))
     }
 
+    fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
+        Ok(self.find::<T>(by)?.len())
+    }
+
     fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError> {
         let of_table = self.0.iter().filter(|it| it.table() == T::TABLE);
         let found = of_table.filter(|object| match (&by, object) {

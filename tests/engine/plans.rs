@@ -20,34 +20,6 @@ const OBJECTS: &str = "
     docker node ls --format '{{.Hostname}} {{.Status}} {{.Availability}}'";
 
 #[test]
-fn update_and_plan_of_a_drain_warn_of_volume_options_that_the_engine_ignores() {
-    if !engine_available() {
-        return;
-    }
-    let machine = Machine::start(&Lan::new(), Setup::Pair);
-    let mounts = "docker ps --no-trunc --format {{.Mounts}}";
-    machine.sh("docker swarm init");
-    machine.create_service("db", "--mount src=data,dst=/data");
-    machine.wait_output(mounts, "data");
-    machine.wait_contains("swarmctl volume ls", "current");
-
-    let update = machine.sh(
-        "docker service update -d --no-resolve-image db --mount-add \
-         src=data,dst=/data,volume-opt=type=nfs,volume-opt=device=:/export 2>&1",
-    );
-    assert_contains(&update, "changes the driver or the options of volume data");
-    assert!(!update.contains("/export"), "{update}");
-
-    // The new task starts, although the share does not exist.
-    let state = "docker service inspect -f {{.UpdateStatus.State}} db";
-    machine.wait_output(state, "completed");
-
-    // The plan fails, because there is no other node.
-    let plan = machine.sh("swarmctl plan node drain host1 || true");
-    assert_contains(&plan, "! db.1 mounts volume data with a driver or options");
-}
-
-#[test]
 fn plans_are_harmless_and_come_true() {
     if !engine_available() {
         return;

@@ -76,6 +76,11 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
         ),
         T::RootKey => read::<RootKeyReencryption>(row).map(|_| String::new())?,
         T::Schedule => read::<ScheduleState>(row)?.schedule,
+        T::SharedDirectories => {
+            let shared: SharedDirectories = read(row)?;
+            line.name = shared.service;
+            shared.paths.join(", ")
+        }
         T::Updates => format!("{} ended", read::<StoredUpdates>(row)?.updates.len()),
         T::VolumePin => {
             let pin: VolumePin = read(row)?;

@@ -11,6 +11,7 @@ use swarm_manager::api::admin::{
     AcceptVolumesRequest, ClusterVolumeSummary, ListLocalVolumesRequest, ListLocalVolumesResponse,
     LocalVolume, ReleaseVolumeRequest, VolumeCopy,
 };
+use swarm_manager::api::naming::describe_volumes;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{print_line, print_text_or_message, table};
 use swarm_manager::note;
@@ -26,7 +27,7 @@ const CLUSTER_COLUMNS: [&str; 6] = [
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// List the nodes on which replicas have used local volumes, and the cluster volumes
+    /// List the nodes on which replicas have used local volumes or host directories, and the cluster volumes
     Ls,
     /// Let tasks use a volume that was absent or empty when a backup was restored
     ///
@@ -52,6 +53,7 @@ pub enum Command {
     /// data gets corrupted. The command also ends the retries of a detach that keeps failing.
     #[command(after_help = "Example:\n  swarmctl volume release shop_data --node worker-1")]
     Release {
+        /// Names of volumes, or paths of host directories
         #[arg(required = true)]
         volumes: Vec<String>,
         /// Release only from this node, which may have been removed
@@ -175,9 +177,8 @@ async fn release(
                 let node = node_name(&names, copy);
                 let service = &copy.service;
                 let slot = volume.slot;
-                note!(
-                    "Gave up the data of volume {name} on node {node}: {service}.{slot} {effect}."
-                );
+                let data = describe_volumes(&[&name]);
+                note!("Gave up the data of {data} on node {node}: {service}.{slot} {effect}.");
             }
         }
         for node in response.detached_node_ids.iter().map(|id| names.node(id)) {

@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::upstream::Upstream;
 use crate::docker_api::request::Call;
 use crate::docker_api::{Error, Result};
+use crate::services::model::volumes::directories::holds_user_data;
 
 /// Forwards a request for `action`, unless a container that writes to a volume could then outlive
 /// its task.
@@ -56,7 +57,8 @@ pub(super) async fn change(
     engine.forward(request).await
 }
 
-/// Returns the service's name if the container is a task's and can write to a named volume.
+/// Returns the service's name if the container is a task's and can write to a named volume or a
+/// host directory.
 fn service_of_writer(container: &Value) -> Option<&str> {
     let label = |name: &str| container["Config"]["Labels"][name].as_str();
     // A container also has these labels if its image was committed from a task.
@@ -66,7 +68,7 @@ fn service_of_writer(container: &Value) -> Option<&str> {
     let mounts = container["HostConfig"]["Mounts"].as_array()?;
     let is_writer = mounts
         .iter()
-        .any(|mount| is_named_volume(mount) && mount["ReadOnly"] != true);
+        .any(|mount| has_data(mount) && mount["ReadOnly"] != true);
     if is_task && is_writer {
         label("com.docker.swarm.service.name")
     } else {
@@ -74,12 +76,14 @@ fn service_of_writer(container: &Value) -> Option<&str> {
     }
 }
 
-fn is_named_volume(mount: &Value) -> bool {
+fn has_data(mount: &Value) -> bool {
     let source = mount["Source"].as_str().unwrap_or_default();
     match mount["Type"].as_str() {
         Some("volume") => !source.is_empty(),
         // An Engine binds a cluster volume from its plugin's directory.
-        _ => source.contains("/propagated-mount/"),
+        _ if source.contains("/propagated-mount/") => true,
+        Some("bind") => holds_user_data(source, mount["Target"].as_str().unwrap_or_default()),
+        _ => false,
     }
 }
 
@@ -90,12 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_task_that_can_write_to_a_named_volume_is_a_writer() {
+    fn only_a_task_that_can_write_to_data_is_a_writer() {
         for (name, kind, source, is_read_only, expected) in [
             ("/db.1.t1", "volume", "data", false, Some("db")),
             ("/db.1.t1", "volume", "data", true, None),
             ("/db.1.t1", "volume", "", false, None),
             ("/db.1.t1", "bind", "/run/docker.sock", false, None),
+            ("/db.1.t1", "bind", "/srv/db", false, Some("db")),
             ("/copy", "volume", "data", false, None),
         ] {
             let mount = json!({ "Type": kind, "Source": source, "ReadOnly": is_read_only });

@@ -6,10 +6,9 @@ use std::path::Path;
 use super::changes::list;
 use super::journal::serves;
 use crate::api::admin::{DataLeft, ServicePlan};
-use crate::api::naming::node_display_name;
-use crate::api::task;
+use crate::api::naming::{is_directory, node_display_name};
 use crate::api::types::{Node, Service, Task, TaskSpec, mount};
-use crate::services::model::volumes::spec::{Replica, data_mounts, data_paths, host_path};
+use crate::services::model::volumes::spec::{Replica, data_mounts};
 use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -34,23 +33,9 @@ pub(super) fn describe(
             plan.warnings
                 .push(format!("must look for its data {}", list(moves)));
         }
-
-        let paths = dropped_host_paths(old.spec().task(), new.spec().task());
-        if !paths.is_empty() {
-            plan.warnings.push(format!(
-                "no longer writes to {}; the files stay there",
-                list(paths)
-            ));
-        }
     }
 
-    // The others depend on which tasks were moved or replaced.
-    let paths = abandoned_host_paths(service_id, before, after)?;
-    if !paths.is_empty() {
-        plan.warnings
-            .push(format!("its files stay in {}", list(paths)));
-    }
-
+    // The others depend on which tasks were replaced.
     let targets = lost_anonymous_volumes(service_id, before, after)?;
     if !targets.is_empty() {
         plan.warnings.push(format!(
@@ -84,63 +69,6 @@ fn changed_targets(old: &TaskSpec, new: &TaskSpec) -> Vec<String> {
         }
     }
     phrases
-}
-
-/// Returns the host paths to which `old` can write, but `new` cannot. A database whose directory is
-/// renamed or no longer mounted would start empty.
-fn dropped_host_paths(old: &TaskSpec, new: &TaskSpec) -> BTreeSet<String> {
-    // An Engine ignores new options for a volume that it has, so such a volume keeps its path.
-    data_mounts(old)
-        .filter(|mount| data_mounts(new).all(|kept| kept.source != mount.source))
-        .filter_map(host_path)
-        .filter(|path| !writes_to(new, path))
-        .map(str::to_owned)
-        .collect()
-}
-
-fn writes_to(spec: &TaskSpec, path: &str) -> bool {
-    data_paths(spec).any(|own| Path::new(own) == Path::new(path))
-}
-
-/// Returns the host paths of a removed service that no remaining service takes over, as when a
-/// renamed database gets a new directory, or starts on another node.
-fn abandoned_host_paths(
-    service_id: &str,
-    before: &ReadTx,
-    after: &ReadTx,
-) -> Result<BTreeSet<String>, StoreError> {
-    let mut paths = BTreeSet::new();
-    let Some(old) = before.get::<Service>(service_id)? else {
-        return Ok(paths);
-    };
-    if after.get::<Service>(service_id)?.is_some() {
-        return Ok(paths);
-    }
-
-    let services = after.find::<Service>(By::All)?;
-    for path in data_paths(old.spec().task()) {
-        let mut heirs = services.clone();
-        heirs.retain(|service| writes_to(service.spec().task(), path));
-
-        let mut left_node_ids = node_ids_of(before, service_id)?;
-        for heir in &heirs {
-            left_node_ids = &left_node_ids - &node_ids_of(after, &heir.id)?;
-        }
-        if heirs.is_empty() || !left_node_ids.is_empty() {
-            paths.insert(path.to_owned());
-        }
-    }
-    Ok(paths)
-}
-
-/// Returns the IDs of the nodes on which a service should run.
-fn node_ids_of(view: &ReadTx, service_id: &str) -> Result<BTreeSet<String>, StoreError> {
-    let tasks = view.find::<Task>(By::ServiceId(service_id.to_owned()))?;
-    Ok(tasks
-        .iter()
-        .filter(|task| task::is_runnable(task) && task::is_placed(task))
-        .map(|task| task.node_id.clone())
-        .collect())
 }
 
 /// Returns the targets of the anonymous volumes whose tasks no longer serve. Each new task gets an
@@ -204,6 +132,8 @@ fn describe_left(
         let copies = stored::get(before, volume, *slot)?.copies;
         if copies.iter().any(|copy| copy.node_id == *node_id) {
             starts.insert(format!("the earlier data in {volume}"));
+        } else if is_directory(volume) {
+            starts.insert(format!("whatever is in {volume}"));
         } else {
             starts.insert("a new volume".to_owned());
         }
@@ -229,24 +159,26 @@ fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, Store
         return Ok(places);
     };
 
+    let policy = stored::policy(view, &service)?;
     for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
         if serves(view, &task)?
             && let Some(replica) = Replica::of_any_task(&task)
         {
-            for volume in replica.writable {
-                places.insert((volume, task.node_id.clone()), task.slot);
+            for volume in replica.local_writable(&policy) {
+                places.insert((volume.clone(), task.node_id.clone()), task.slot);
             }
         }
     }
 
     // Add the recorded nodes of the volumes, which cover the replicas that do not run.
-    if !stored::policy(view, &service)?.is_recorded() {
+    if !policy.is_recorded() {
         return Ok(places);
     }
     let name = &service.spec().annotations().name;
     for volume in stored::of_service(view, name)? {
         if let Some(copy) = stored::copies_of(&volume, name).first()
             && !copy.is_hint()
+            && policy.is_local(&volume.name)
             && Replica::of_service(&service, volume.slot)
                 .is_some_and(|replica| replica.writes(&volume.name))
         {

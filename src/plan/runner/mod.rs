@@ -59,8 +59,8 @@ use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::start_delay;
 use crate::services::model::rollout::dependencies::RESTART_WAIT_MAX;
 use crate::services::model::rollout::policy::{self, Policy};
-use crate::services::model::{budget, drain, restore, volumes};
-use crate::services::rpc::control::service::writers::describe_twin;
+use crate::services::model::{budget, drain, restore};
+use crate::services::rpc::control::service::twins;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::dispatcher::{NodeUpdate, Write};
 use crate::storage::{
@@ -265,8 +265,6 @@ impl PlanRunner {
                 self.wait_for_rest().await?;
             }
             Kind::Drain(request) => {
-                let node = self.node(&request.node_id)?;
-                plan.warnings = volumes::options::describe_drain(&requested, &node)?;
                 plan.refusal = self.drain(request).await?.unwrap_or_default();
             }
             Kind::Lose(loss) => plan.quorum = Some(self.lose(&loss.node_ids).await?),
@@ -294,7 +292,8 @@ impl PlanRunner {
         let mut warnings = Vec::new();
         for service in requested.find::<Service>(By::All)? {
             if before.get::<Service>(&service.id)?.is_none() {
-                warnings.extend(describe_twin(requested, before, &service)?);
+                let twin = twins::find(requested, before, &service)?;
+                warnings.extend(twin.map(|twin| twin.warning()));
             }
         }
         Ok(warnings)

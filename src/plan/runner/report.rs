@@ -13,7 +13,7 @@ use crate::api::{task, time};
 use crate::services::model::progress::{Nodes, Progress, is_active};
 use crate::services::model::rollout::dependencies::{Awaited, RESTART_WAIT_MAX, Readiness};
 use crate::services::model::rollout::earlier::EarlierReplicas;
-use crate::services::model::volumes::spec::{data_paths, local_volumes};
+use crate::services::model::volumes::spec::local_volumes;
 use crate::services::model::wait::{Stage, Waits};
 use crate::services::model::workload::{Goal, Phase, Workload, iteration};
 use crate::storage::{By, ReadTx, StoreError};
@@ -317,7 +317,7 @@ impl Comparison<'_> {
             warnings.push(format!("{replicas} cannot start: {reason}"));
         }
 
-        // A moved replica may wait for a dependency, and cannot take its bind mounts along.
+        // A moved replica may wait for a dependency.
         if plan.moved > 0
             && let Some(dependency) = self.missing_dependency(service)?
         {
@@ -326,11 +326,6 @@ impl Comparison<'_> {
                 RESTART_WAIT_MAX.as_secs() / 60,
                 dependency.name
             ));
-        }
-
-        let paths = changes::list(data_paths(service.spec().task()).map(str::to_owned));
-        if plan.moved > 0 && !paths.is_empty() {
-            warnings.push(format!("moves without the files in {paths}"));
         }
 
         // The remaining warnings concern a new spec.

@@ -10,11 +10,16 @@
 use std::sync::Arc;
 
 use crate::api::admin::RestorePhase;
-use crate::api::labels::PREFIX;
-use crate::api::naming::node_display_name;
+use crate::api::labels::{AFFINITY_LABEL, PREFIX};
+use crate::api::naming::{is_directory, node_display_name};
+use crate::api::task;
+use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, Node, Service};
 use crate::services::model::restore;
 use crate::services::model::variables::Syntax;
+use crate::services::model::volumes::decision::Home;
+use crate::services::model::volumes::spec::{Affinity, Replica, is_database, names_node};
+use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The labels of clusters, nodes and services that the previous version knows, without the prefix.
@@ -104,6 +109,7 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);
         found.extend(new_labels(&subject, annotations));
+        found.extend(data_obstacles(view, &service)?);
     }
     for node in view.find::<Node>(By::All)? {
         let subject = format!("node {}", node_display_name(&node));
@@ -111,6 +117,65 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     }
     for cluster in view.find::<Cluster>(By::All)? {
         found.extend(new_labels("the cluster", cluster.spec().annotations()));
+    }
+    Ok(found)
+}
+
+/// Returns a sentence for each way in which the previous version would put a service's data at risk.
+fn data_obstacles(view: &ReadTx, service: &Service) -> Result<Vec<String>, StoreError> {
+    let mut found = Vec::new();
+    let spec = service.spec();
+    let name = &spec.annotations().name;
+    let policy = stored::policy(view, service)?;
+
+    // That version honours the label `require`, but knows no database servers.
+    let orders = [spec.update().order(), spec.rollback().order()];
+    if policy.label.is_none() && is_database(spec) && orders.contains(&UpdateOrder::StartFirst) {
+        found.push(format!(
+            "service {name} would start a second database server on its data in an update; run \
+             `docker service update --update-order stop-first --rollback-order stop-first {name}`"
+        ));
+    }
+
+    // The remaining risks concern a replica that waits for its home.
+    let can_move = task::is_replicated(service) && !names_node(spec.task());
+    if !can_move || policy.is_one_off || policy.affinity() != Affinity::Require {
+        return Ok(found);
+    }
+    let mut tying = Vec::new();
+    let mut ignored = Vec::new();
+    for volume in stored::of_service(view, name)? {
+        let copies = stored::copies_of(&volume, name);
+        if let Some(home) = copies.first().filter(|copy| !copy.is_hint())
+            && let Some(replica) = Replica::of_service(service, volume.slot)
+        {
+            let is_written = replica.local_writable(&policy).any(|it| *it == volume.name);
+            if is_written && !is_directory(&volume.name) {
+                tying.push(Home::new(&volume.name, home));
+            } else if is_written || replica.with_options.contains(&volume.name) {
+                ignored.push(Home::new(&volume.name, home));
+            }
+        }
+    }
+
+    match (tying.first(), ignored.first()) {
+        (Some(home), _) if policy.label.or(policy.cluster_default).is_none() => {
+            found.push(format!(
+                "service {name} would not wait for {home}, because the cluster has no volume \
+                 affinity; run `swarmctl cluster update --volume-affinity require`"
+            ));
+        }
+        (None, Some(home)) if task::replicas(service) > 1 => found.push(format!(
+            "service {name} would not stay with {home}, nor its other replicas with theirs; give \
+             each a named volume too, or give it the label {AFFINITY_LABEL}=none if they may move"
+        )),
+        (None, Some(home)) => found.push(format!(
+            "service {name} would not stay with {home}; pin it with `docker service update \
+             --constraint-add node.id=={} {name}`, or give it the label {AFFINITY_LABEL}=none if it \
+             may move",
+            home.node_id
+        )),
+        _ => {}
     }
     Ok(found)
 }

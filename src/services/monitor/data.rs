@@ -1,9 +1,10 @@
 //! The tasks that run on another node than their volumes, and the settings that put data at risk.
 
-use crate::api::types::{Cluster, Service};
+use crate::api::naming::is_directory;
+use crate::api::types::Service;
 use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::{Homes, LeftData};
-use crate::services::model::volumes::spec::{self, Affinity, Overlap, Replica};
+use crate::services::model::volumes::spec::{self, Overlap, Replica};
 
 /// Maximum number of diagnoses of one kind that are kept for a service.
 const DIAGNOSES_MAX: usize = 5;
@@ -20,25 +21,27 @@ pub(super) struct DataFacts {
     pub untied_volume: Option<String>,
     /// The rollout that runs two stateful tasks on one volume.
     pub overlap: Option<Overlap>,
-    /// Whether a stateful task may leave its data only because the cluster has no default affinity.
-    pub is_unprotected: bool,
     /// Whether a stateful task would wait for its node only because of the cluster's default.
     pub waits_by_default: bool,
 }
 
 impl DataFacts {
-    pub(super) fn of(homes: &Homes, cluster: &Cluster, service: &Service) -> DataFacts {
+    pub(super) fn of(homes: &Homes, service: &Service) -> DataFacts {
         let Some(replica) = Replica::of_service(service, 1) else {
             return DataFacts::default();
         };
 
-        let is_stateful = spec::is_stateful(service, cluster);
+        let policy = homes.policy(service);
+        let is_stateful = replica.is_stateful(&policy);
         let mut untied_volume = None;
         let mut overlap = None;
         if is_stateful {
             overlap = Overlap::of(service.spec());
-        } else if spec::has_affinity(service, cluster) {
-            untied_volume = replica.writable.into_iter().next();
+        } else if spec::has_affinity(service, &policy) {
+            untied_volume = replica
+                .writable
+                .into_iter()
+                .find(|name| !is_directory(name));
         }
 
         DataFacts {
@@ -46,10 +49,7 @@ impl DataFacts {
             missed: Diagnosis::of_missed_data(homes, service),
             is_stateful,
             overlap,
-            is_unprotected: homes.nodes().len() > 1 && spec::lacks_setting(service, cluster),
-            waits_by_default: homes.nodes().len() > 1
-                && Affinity::of_cluster(cluster) == Some(Affinity::Require)
-                && spec::follows_default(service, cluster),
+            waits_by_default: homes.nodes().len() > 1 && spec::waits_by_default(service, &policy),
             ..DataFacts::default()
         }
     }

@@ -194,10 +194,9 @@ pub(super) enum Kind {
     /// volume affinity `none`.
     VolumeMissed,
     /// Warning. A stateful service updates or rolls back start-first, so two tasks would write to
-    /// its volume. Services with a release command are exempt.
+    /// its volume. Services with a release command are exempt, and well-known database servers
+    /// stop first anyway.
     VolumeShared,
-    /// Warning. There are stateful services, and the cluster has no default affinity.
-    VolumeUnprotected,
     /// Note. In a cluster of several nodes, stateful services have no affinity label, and would
     /// wait for their node.
     VolumeUnlabelled,
@@ -334,9 +333,7 @@ mod tests {
                 "tests/engine/volumes.rs",
                 "first_remedy_returns_a_task_to_its_data",
             ),
-            Kind::VolumeShared | Kind::VolumeUnprotected => {
-                Run(REMEDIES, "volumes_at_risk_are_protected")
-            }
+            Kind::VolumeShared => Run(REMEDIES, "volumes_at_risk_are_protected"),
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
             Kind::BudgetMissing | Kind::BudgetIneffective => {
                 NoCommand("the operator knows which replicas form a cluster")

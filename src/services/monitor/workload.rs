@@ -251,16 +251,15 @@ impl WorkloadFacts {
         }
 
         workload.read_cluster(view)?;
-        workload.read_data(view, waits.homes()?)?;
+        workload.read_data(waits.homes()?);
         workload.restore = RestoreReport::read_nodes(view, waits.homes()?)?;
         Ok(workload)
     }
 
-    fn read_data(&mut self, view: &ReadTx, homes: &Homes) -> Result<(), StoreError> {
+    fn read_data(&mut self, homes: &Homes) {
         self.node_names = homes.node_names();
-        let cluster = default_cluster(view)?.unwrap_or_default();
         for facts in self.services.values_mut() {
-            facts.data = DataFacts::of(homes, &cluster, &facts.service);
+            facts.data = DataFacts::of(homes, &facts.service);
         }
 
         for (home, affinity) in homes.current() {
@@ -279,7 +278,6 @@ impl WorkloadFacts {
                 facts.data.missed = Some(Diagnosis::of_reader(homes, &facts.service, &missed));
             }
         }
-        Ok(())
     }
 
     fn read_cluster(&mut self, view: &ReadTx) -> Result<(), StoreError> {

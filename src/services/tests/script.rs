@@ -34,6 +34,10 @@
 //! | `volume-rm VOLUME NODE` | reports that a volume was removed from a node |
 //! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as version 0.2 did |
 //! | `try-drain NODE` | prints the warnings and notes with which a drain would begin |
+//! | `find-shares` | records the directories below `/nas` as shared, as a new leader does. So does `deploy` |
+//! | `explain NAME` | is `status` for a service that `deploy` has created |
+//! | `advice NAME` | prints doctor's findings about a service |
+//! | `check-downgrade` | prints the obstacles to a downgrade |
 //! | `placed` | lists the nodes of the runnable tasks, or why they have none |
 //! | `docker-ps` | lists the tasks that the Docker API shows with each desired state below `shutdown` |
 //! | `advance DURATION` | advances the clock |
@@ -179,7 +183,8 @@ impl World {
             "volumes" => return self.volumes(),
             "docker-ps" => return self.docker_ps(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
-            | "undeploy" | "volume-rm" | "try-drain" => {
+            | "undeploy" | "volume-rm" | "try-drain" | "find-shares" | "explain" | "advice"
+            | "check-downgrade" => {
                 return super::volumes::run_command(self, verb, args);
             }
 
@@ -369,7 +374,7 @@ impl World {
     }
 
     /// Formats the service's explanation, with display names in place of task IDs.
-    fn status(&self, service_id: String) -> ScriptResult<String> {
+    pub(super) fn status(&self, service_id: String) -> ScriptResult<String> {
         let explainer = Explainer::new(self.store.store(), self.scheduler.clone());
         let request = tonic::Request::new(ExplainServiceRequest { service_id });
         let response = self.runtime.block_on(explainer.explain_service(request))?;

@@ -19,10 +19,11 @@ use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
     CreateServiceRequest, Resource, Service, Task, TaskState, UpdateServiceRequest,
 };
-use crate::api::{task, warnings};
+use crate::api::{task, time, warnings};
 use crate::identity::testutil::TestCluster;
+use crate::services::model::downgrade;
 use crate::services::model::volumes::homes::UNUSED_MAX;
-use crate::services::model::volumes::stored;
+use crate::services::model::volumes::{shares, stored};
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
@@ -43,11 +44,26 @@ pub(super) fn run_command(
         world.store.store(),
         security,
         FakeGroup::new(1),
-        ControlOptions::default(),
+        ControlOptions {
+            share_probe: below_nas,
+            ..ControlOptions::default()
+        },
     );
 
     let result = match (verb, words.as_slice()) {
         ("placed", []) => return Ok(placed(world)),
+        ("find-shares", []) => {
+            let store = world.store.store();
+            let recorded = shares::record_all(&store, below_nas);
+            return Ok(world.runtime.block_on(recorded).map(|()| String::new())?);
+        }
+        ("check-downgrade", []) => return Ok(world.store.view(downgrade::obstacles)?.join("\n")),
+        ("explain", [name]) => {
+            let by_name = By::Name(name.clone());
+            let stored = world.store.view(|view| view.find::<Service>(by_name))?;
+            return world.status(stored.first().ok_or("no such service")?.id.clone());
+        }
+        ("advice", [name]) => return Ok(advice(world, name)),
         ("old-record", [name, slot, service, node_id]) => {
             let copy = VolumeCopy {
                 service: service.clone(),
@@ -159,6 +175,23 @@ pub(super) fn run_command(
     world.take_trace();
     let lines = result.unwrap_or_else(|status| vec![format!("error: {}", status.message())]);
     Ok(lines.join("\n"))
+}
+
+/// Finds the shares of a manager that has mounted one at `/nas`.
+fn below_nas(mut paths: Vec<String>) -> Vec<String> {
+    paths.retain(|path| std::path::Path::new(path).starts_with("/nas"));
+    paths
+}
+
+/// Returns doctor's findings about a service, each with its remedies.
+fn advice(world: &World, service: &str) -> String {
+    let now = time::now().seconds + 3600;
+    let problems = world.store.view(|view| diagnose_store(view, now));
+    let findings = problems.into_iter().map(|problem| problem.finding);
+    let texts = findings
+        .filter(|finding| finding.subject == service)
+        .map(|finding| format!("{}\n{}", finding.message, finding.fix));
+    Vec::from_iter(texts).join("\n")
 }
 
 async fn deploy(
@@ -302,6 +335,74 @@ fn every_service_that_shares_a_volume_name_has_a_home() {
         run(&mut world, &format!("service s{number} volume=data"));
     }
     assert_eq!(world.volumes().unwrap().matches("@n1").count(), 40);
+}
+
+/// A launcher makes a service for each run of a pipeline, and removes it afterwards or never.
+#[test]
+fn record_stays_small_however_many_one_off_commands_have_run() {
+    for (is_removed, copies_max) in [(true, 9), (false, 33)] {
+        let mut world = World::with_nodes(&["n1", "n2"], /* history_limit */ 5);
+        for number in 0..45 {
+            if number == 40 {
+                run(&mut world, "node n1 drain");
+            }
+            let name = format!("run{number}");
+            run(
+                &mut world,
+                &format!("service {name} volume=data condition=none"),
+            );
+
+            let node_id = if number < 40 { "n1" } else { "n2" };
+            let expected = format!("{name}.1 RUNNING {node_id}");
+            assert!(placed(&world).contains(&expected), "{}", placed(&world));
+            if is_removed {
+                run(&mut world, &format!("remove-service {name}"));
+            }
+        }
+
+        let volume = world.store.view(|view| stored::get(view, "data", 1));
+        let copies = volume.unwrap().copies;
+        assert!(copies.len() <= copies_max, "{copies:?}");
+        for node_id in ["n1", "n2"] {
+            assert!(copies.iter().any(|copy| copy.node_id == node_id));
+        }
+    }
+}
+
+#[test]
+fn last_home_on_each_node_outlasts_the_copies_of_other_removed_services() {
+    let mut world = World::with_nodes(&["n1", "n2"], /* history_limit */ 5);
+    run(
+        &mut world,
+        "service old volume=data constraint=\"node.id==n2\"",
+    );
+    run(&mut world, "remove-service old");
+    for number in 0..20 {
+        let settings = "volume=data constraint=\"node.id==n1\"";
+        run(&mut world, &format!("service s{number} {settings}"));
+        run(&mut world, &format!("remove-service s{number}"));
+    }
+
+    let kept = (12..20).map(|number| format!(" s{number}@n1"));
+    let expected = format!("data/1: old@n2{}\n", String::from_iter(kept));
+    assert_eq!(world.volumes().unwrap(), expected);
+}
+
+/// Version 0.9 has recorded the volume of such a task, but not its directory.
+#[test]
+fn directory_gets_a_home_beside_a_volume_that_has_one() {
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    run(&mut world, "service db volume=data bind=srv");
+    let tasks = world.tasks();
+
+    world.stop();
+    world.update(|tx| tx.delete_record::<LocalVolume>(("/srv", 1)));
+    assert_eq!(world.volumes().unwrap(), "data/1: db@n1\n");
+    world.change_leader();
+    world.advance(Duration::from_secs(1));
+
+    assert_eq!(world.volumes().unwrap(), "/srv/1: db@n1\ndata/1: db@n1\n");
+    assert_eq!(world.tasks(), tasks);
 }
 
 #[test]

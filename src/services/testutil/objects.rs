@@ -281,9 +281,14 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
                 });
             }
         }
-        key @ ("bind" | "bound-volume" | "nfs") => {
+        key @ ("bind" | "reads-bind" | "bound-volume" | "nfs") => {
             if let Some(Runtime::Container(container)) = &mut task.runtime {
                 container.mounts.push(directory_mount(key, value));
+            }
+        }
+        "env" => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                container.env.push(format!("VARIABLE={value}"));
             }
         }
         "arg" => {
@@ -388,17 +393,19 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
     Ok(())
 }
 
-/// Returns a mount of the directory `/NAME` at the same path. Its `kind` is `bind`, `bound-volume`
-/// for a volume with `o: bind`, or `nfs`.
-fn directory_mount(kind: &str, name: &str) -> Mount {
+/// Returns a mount of the directory `/NAME` at the same path, or for `NAME:TARGET` at that target. Its
+/// `kind` is `bind`, `reads-bind`, `bound-volume` for a volume with `o: bind`, or `nfs`.
+fn directory_mount(kind: &str, value: &str) -> Mount {
+    let (name, target) = value.split_once(":/").unwrap_or((value, value));
     let path = format!("/{name}");
     let mut mount = Mount {
         r#type: MountType::Bind as i32,
         source: path.clone(),
-        target: path.clone(),
+        target: format!("/{target}"),
+        readonly: kind == "reads-bind",
         ..Mount::default()
     };
-    if kind == "bind" {
+    if kind.ends_with("bind") {
         return mount;
     }
 

@@ -11,6 +11,7 @@
 pub(crate) mod file;
 pub mod helper;
 pub(crate) mod mount_table;
+pub(crate) mod network;
 pub(crate) mod share;
 pub mod text;
 pub mod workers;

@@ -30,19 +30,37 @@ impl Mount {
     pub(crate) fn is_share(&self) -> bool {
         SHARE_TYPES.contains(&self.fs_type.as_str()) || self.fs_type.starts_with("fuse.")
     }
+
+    /// Returns whether this only marks the place at which an automounter will mount something. The
+    /// mark stays if that fails.
+    pub(super) fn is_automount(&self) -> bool {
+        self.fs_type == "autofs"
+    }
 }
 
 /// Returns the mounts of this process, or none if the table is unreadable. Blocks.
 pub(crate) fn read() -> Vec<Mount> {
-    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    parse(&String::from_utf8_lossy(&table))
+    parse(&read_text())
 }
 
-/// Parses a table in the format of proc_pid_mountinfo(5). An `autofs` entry is left out: it only
-/// marks the place at which an automounter will mount something, and stays if that fails.
+pub(super) fn read_with_automounts() -> Vec<Mount> {
+    parse_with_automounts(&read_text())
+}
+
+fn read_text() -> String {
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    String::from_utf8_lossy(&table).into_owned()
+}
+
+/// Parses a table in the format of proc_pid_mountinfo(5), without the marks of automounters.
 pub(crate) fn parse(table: &str) -> Vec<Mount> {
-    let mounts = table.lines().filter_map(parse_line);
-    mounts.filter(|mount| mount.fs_type != "autofs").collect()
+    let mut mounts = parse_with_automounts(table);
+    mounts.retain(|mount| !mount.is_automount());
+    mounts
+}
+
+pub(super) fn parse_with_automounts(table: &str) -> Vec<Mount> {
+    table.lines().filter_map(parse_line).collect()
 }
 
 fn parse_line(line: &str) -> Option<Mount> {

@@ -35,7 +35,7 @@ fn leads_to_any(path: &Path, mount_points: &[PathBuf]) -> bool {
 
 /// Resolves `path` one name at a time, and stops at the first of `mount_points` that it reaches.
 /// `canonicalize` would go on, and so ask the share.
-fn resolve_until(path: &Path, mount_points: &[PathBuf]) -> PathBuf {
+pub(super) fn resolve_until(path: &Path, mount_points: &[PathBuf]) -> PathBuf {
     let mut remaining = std::path::absolute(path).unwrap_or_default();
     let mut resolved = PathBuf::new();
     let mut link_count = 0;

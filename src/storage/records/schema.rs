@@ -191,6 +191,11 @@ tables! {
         key(service_id: &'k str) => format!("schedule-{service_id}");
     }
 
+    SharedDirectories(SharedDirectories) = "shared-directories",
+        "host directories of services that are on network storage" {
+        key(service_name: &'k str) => hashed_id(&format!("shared:{service_name}"));
+    }
+
     Updates(StoredUpdates) = "updates", "outcomes of recent service updates" {
         key(service_id: &'k str) => service_id;
     }

@@ -16,6 +16,8 @@ pub(crate) trait Source {
 
     fn find<T: StoreObject>(&self, by: By) -> Result<Vec<Arc<T>>, StoreError>;
 
+    fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError>;
+
     /// Returns whether any matching object passes `test`. Stops reading at the first that does.
     fn any<T: StoreObject>(
         &self,

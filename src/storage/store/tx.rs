@@ -87,6 +87,10 @@ impl Source for Tx {
         Tx::find(self, by)
     }
 
+    fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
+        Tx::count::<T>(self, by)
+    }
+
     fn any<T: StoreObject>(
         &self,
         by: By,

@@ -31,6 +31,10 @@ impl Source for ReadTx {
         ReadTx::find(self, by)
     }
 
+    fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
+        ReadTx::count::<T>(self, by)
+    }
+
     fn any<T: StoreObject>(
         &self,
         by: By,

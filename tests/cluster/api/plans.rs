@@ -243,7 +243,9 @@ async fn plan_warns_of_a_second_writer_but_gives_no_advice_on_affinity() {
     // The advice is only ever given in a cluster of several nodes.
     let _worker = join(&node, "worker");
     let deploy = Deploy::start(&node).await.unwrap();
-    deploy.create("services", database("renamed")).await;
+    let mut renamed = database("renamed");
+    renamed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["MODE=new"]);
+    deploy.create("services", renamed).await;
 
     let warnings = deploy.finish().await.report.unwrap().warnings;
     assert_eq!(warnings.len(), 1, "{warnings:?}");

@@ -203,11 +203,9 @@ fn volumes_at_risk_are_protected() {
     wait_running(&node, 1);
     let tasks = ctl(&node, "service ps -q db");
 
-    let checks = ["volume_shared", "volume_unprotected"];
-    let findings = wait_findings(&node, EXIT_WARNING, &checks);
-    follow(&node, &findings, "volume_unprotected");
-    let noted = wait_findings(&node, EXIT_WARNING, &["volume_shared"]);
-    assert_contains(&commands(&noted, "volume_unlabelled")[0], "=prefer");
+    // A cluster without a setting waits for the data.
+    let findings = wait_findings(&node, EXIT_WARNING, &["volume_shared"]);
+    assert_contains(&commands(&findings, "volume_unlabelled")[0], "=prefer");
     follow(&node, &findings, "volume_shared");
     wait_no_findings(&node);
     assert_eq!(ctl(&node, "service ps -q db"), tasks);

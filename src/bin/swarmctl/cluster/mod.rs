@@ -110,7 +110,7 @@ pub struct UpdateArgs {
     /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)
     #[arg(long, value_parser = humantime::parse_duration)]
     down_node_retention: Option<Duration>,
-    /// Volume affinity of the services that have no such label (require in a new cluster)
+    /// Volume affinity of the services that have no such label (default: require)
     #[arg(long, value_parser = ["prefer", "require", "none"])]
     volume_affinity: Option<String>,
     /// Specs that the history keeps per object (default 50)

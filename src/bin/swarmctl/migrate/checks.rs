@@ -2,18 +2,18 @@
 //!
 //! An *Engine* is a Docker Engine (`dockerd`). It is *paired* with the `swarmd` on its host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
 use swarm_manager::api::admin::RevertObstacle;
-use swarm_manager::api::labels::AFTER_LABEL;
+use swarm_manager::api::labels::{AFFINITY_LABEL, AFTER_LABEL};
 use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::release;
-use swarm_manager::api::task::{data_references, is_down, schedule};
+use swarm_manager::api::task::{data_references, is_down, is_replicated, schedule};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::volume_access_mode::Scope;
@@ -22,7 +22,9 @@ use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::services::model::budget;
 use swarm_manager::services::model::csi::full_name;
-use swarm_manager::services::model::volumes::spec::{has_affinity, lacks_setting};
+use swarm_manager::services::model::volumes::spec::{
+    Policy, follows_default, has_affinity, waits_by_default,
+};
 
 use super::drivers::DriverUse;
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
@@ -71,6 +73,10 @@ pub struct Inventory {
     pub logins: Vec<String>,
     pub cluster: Cluster,
     pub services: Vec<Service>,
+    /// The directories of each service that this host has on network storage, by service ID.
+    pub shared_paths: BTreeMap<String, Vec<String>>,
+    /// The names of the services whose data has a known node, from a task or from a record.
+    pub located: BTreeSet<String>,
     /// The manager's reasons to refuse a revert.
     pub revert_obstacles: Vec<RevertObstacle>,
     pub networks: Vec<Network>,
@@ -101,9 +107,17 @@ impl Inventory {
         port.unwrap_or(pair::MIGRATION_PORT)
     }
 
-    /// Returns the stateful services for which no volume affinity has been chosen.
-    pub fn services_without_affinity(&self) -> Vec<String> {
-        self.service_names(|service| lacks_setting(service, &self.cluster))
+    /// Returns true if the service needs a home now, or as soon as it is scaled to one replica, and
+    /// neither a label nor a constraint says where it may run.
+    pub fn needs_home(&self, service: &Service) -> bool {
+        let policy = self.policy(service).with_one_replica();
+        is_replicated(service) && follows_default(service, &policy)
+    }
+
+    fn policy(&self, service: &Service) -> Policy {
+        let shared = self.shared_paths.get(&service.id);
+        let shared = shared.cloned().unwrap_or_default();
+        Policy::new(service.spec(), &self.cluster, shared)
     }
 
     fn service_names(&self, matches: impl Fn(&Service) -> bool) -> Vec<String> {
@@ -292,13 +306,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
          /etc/swarmd/swarmd.toml. Its clients need certificates. Run this check on every manager.",
     );
 
-    findings.add(
-        Severity::Note,
-        "services have data on one node, and start empty on another if it is down",
-        inventory.services_without_affinity(),
-        "With the volume affinity `require` they are down until it returns. `swarmctl migrate` asks \
-         for it; later, run `swarmctl cluster update --volume-affinity require`.",
-    );
+    check_homes(findings, state, inventory);
     findings.add(
         Severity::Note,
         "Docker may have left stale mounts of volumes",
@@ -344,6 +352,36 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "every node must be able to reach",
         addrs.iter().map(ToString::to_string),
         "Open these TCP ports. No Engine is demoted until every worker has connected to one.",
+    );
+}
+
+/// Names the services that will stay with their data, and those whose data no manager could find.
+fn check_homes(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    if state.nodes.iter().filter(|node| !is_swarmd(node)).count() < 2 {
+        return;
+    }
+
+    findings.add(
+        Severity::Blocker,
+        "no task shows which node has the data of services",
+        inventory.service_names(|service| {
+            let name = &service.spec().annotations().name;
+            inventory.needs_home(service) && !inventory.located.contains(name)
+        }),
+        &format!(
+            "They could start empty later. Name that node with `docker service update -d \
+             --constraint-add node.hostname==NODE SERVICE`. If the data does not matter, use \
+             `--label-add {AFFINITY_LABEL}=none` instead."
+        ),
+    );
+    findings.add(
+        Severity::Note,
+        "services will wait for the node with their data while it is down or drained",
+        inventory.service_names(|service| waits_by_default(service, &inventory.policy(service))),
+        &format!(
+            "That protects a database. Give a proxy or a cache, which should rather move, the label \
+             {AFFINITY_LABEL}=prefer, also in its stack file."
+        ),
     );
 }
 
@@ -495,7 +533,7 @@ fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inven
     findings.add(
         Severity::Note,
         "Engines would not return tasks to their local volumes in services",
-        inventory.service_names(|service| has_affinity(service, &inventory.cluster)),
+        inventory.service_names(|service| has_affinity(service, &inventory.policy(service))),
         "Constrain them to the nodes that `swarmctl volume ls` shows.",
     );
 

@@ -1,5 +1,6 @@
 //! The connection to this host's manager: `swarmd` if its control socket is open, else the Engine.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -8,13 +9,13 @@ use swarm_manager::api::admin::migration_client::MigrationClient;
 use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::registries_client::RegistriesClient;
 use swarm_manager::api::admin::{
-    DemoteEnginesRequest, FindUnknownFieldsRequest, ListLoginsRequest, ListRemovedNodesRequest,
-    ListRevertObstaclesRequest, PromoteEnginesRequest, RequestLeadershipRequest, RevertObstacle,
-    StatusRequest,
+    DemoteEnginesRequest, FindUnknownFieldsRequest, ListLocalVolumesRequest, ListLoginsRequest,
+    ListRemovedNodesRequest, ListRevertObstaclesRequest, PromoteEnginesRequest,
+    RequestLeadershipRequest, RevertObstacle, StatusRequest,
 };
 use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::naming::{is_desired_manager, node_name};
-use swarm_manager::api::task::is_job;
+use swarm_manager::api::task::{has_stopped, is_job, is_placed, is_runnable};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{
@@ -25,7 +26,8 @@ use swarm_manager::api::types::{
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
 use swarm_manager::docker_api::engine_config::{EngineConfig, flag_values};
-use swarm_manager::services::model::volumes::spec::{is_stateful, names_node};
+use swarm_manager::services::model::volumes::shares;
+use swarm_manager::services::model::volumes::spec::{Policy, is_stateful, names_node};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -133,9 +135,10 @@ impl Client {
         let tasks = control.list_tasks(request).await?.into_inner().tasks;
 
         let cluster = self.cluster().await?;
-        let unpinned = services
-            .iter()
-            .filter(|service| is_stateful(service, &cluster) && !names_node(service.spec().task()));
+        let unpinned = services.iter().filter(|service| {
+            let policy = Policy::new(service.spec(), &cluster, /* shared_paths */ Vec::new());
+            is_stateful(service, &policy) && !names_node(service.spec().task())
+        });
         Ok(SocketUsers {
             unpinned_ids: unpinned.map(|service| service.id.clone()).collect(),
             services,
@@ -235,8 +238,14 @@ impl Client {
             ..Inventory::default()
         };
 
+        for service in &inventory.services {
+            let paths = shares::find(service.spec(), shares::THIS_HOST).await;
+            inventory.shared_paths.insert(service.id.clone(), paths);
+        }
+
         match direction {
             Direction::ToSwarmd => {
+                inventory.located = self.located_services(&inventory).await?;
                 inventory.unknown_fields = self.unknown_fields().await?;
                 if !self.is_swarmd {
                     inventory.pairing_obstacle = pairing_obstacle().await;
@@ -249,6 +258,37 @@ impl Client {
             }
         }
         Ok(inventory)
+    }
+
+    /// Returns the names of the services that need a home and have a task on a node, from which they
+    /// will get it. If a `swarmd` leads, those that have a home already are included.
+    async fn located_services(&self, inventory: &Inventory) -> anyhow::Result<BTreeSet<String>> {
+        let mut located = BTreeSet::new();
+        let services = inventory.services.iter();
+        let needy = services.filter(|service| inventory.needs_home(service));
+        let filters = service_filter(needy.map(|service| service.id.clone()));
+        if filters.service_ids.is_empty() {
+            return Ok(located);
+        }
+
+        let request = ListTasksRequest {
+            filters: Some(filters),
+        };
+        for task in self.control().list_tasks(request).await?.into_inner().tasks {
+            if is_placed(&task) && is_runnable(&task) && !has_stopped(&task) {
+                located.insert(task.service_annotations().name.clone());
+            }
+        }
+
+        let mut nodes =
+            NodesClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let volumes = match nodes.list_local_volumes(ListLocalVolumesRequest {}).await {
+            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            response => response?.into_inner().volumes,
+        };
+        let copies = volumes.into_iter().flat_map(|volume| volume.copies);
+        located.extend(copies.map(|copy| copy.service));
+        Ok(located)
     }
 
     /// Lists the TCP listeners in the flags and the `daemon.json` of this host's Engine, which its

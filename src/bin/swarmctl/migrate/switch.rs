@@ -37,7 +37,7 @@ If it is interrupted, run it again. The subcommands are for hosts without system
 
 Examples:
   swarmctl migrate
-  swarmctl migrate --yes --volume-affinity require
+  swarmctl migrate --yes
   swarmctl migrate --revert";
 
 /// The time that managers get to become reachable, as they may just have joined or restarted.
@@ -51,7 +51,7 @@ pub struct SwitchArgs {
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
-    /// Whether a task waits for the node with its local volumes (default: ask; with --yes, prefer)
+    /// Whether a task waits for the node with its local volumes (default: require)
     #[arg(long, value_parser = ["prefer", "require"], conflicts_with = "revert")]
     volume_affinity: Option<String>,
     /// TCP port of swarmd (default: that of the other managers, or 2378)
@@ -177,7 +177,6 @@ impl Switch<'_> {
         let cluster = &observation.cluster;
         let inventory = self.inventory(&client, &observation, &plan).await?;
 
-        let mut affinity = self.args.volume_affinity.clone();
         if !plan.actions.is_empty() {
             let mut findings = Vec::new();
             if !cluster.steps(self.direction).is_empty() {
@@ -195,27 +194,15 @@ impl Switch<'_> {
             print_plan(Format::Table, self.direction, &steps, &findings)?;
             ensure_unblocked(&findings, self.risks)?;
 
-            // Let the operator choose the volume affinity if any service would depend on the
-            // default.
-            let undecided = inventory.services_without_affinity();
-            if self.direction == Direction::ToSwarmd && !undecided.is_empty() {
-                print_line(explain_affinity(&undecided))?;
-                if !self.args.yes && affinity.is_none() {
-                    let waits = ask("Should services without that label wait for their data?")?;
-                    affinity = Some(if waits { "require" } else { "prefer" }.to_owned());
-                }
-            }
-
             if !self.args.yes {
                 ensure!(ask("Continue?")?, "cancelled; nothing was changed");
             }
             self.add_alias().await?;
         }
 
-        // The other hosts find the answer in the cluster, and do not ask again.
-        if let Some(affinity) = affinity {
+        if let Some(affinity) = &self.args.volume_affinity {
             print_line(format!("==> set the volume affinity to {affinity}"))?;
-            poll(self.timeout, async || client.set_affinity(&affinity).await).await?;
+            poll(self.timeout, async || client.set_affinity(affinity).await).await?;
         }
         Ok(inventory.swarmd_port(cluster))
     }
@@ -238,6 +225,11 @@ impl Switch<'_> {
         let read = async || client.inventory(self.direction).await;
         let mut inventory = poll(self.timeout, read).await?;
         inventory.requested_port = self.args.port;
+        if let Some(affinity) = &self.args.volume_affinity {
+            let spec = inventory.cluster.spec.get_or_insert_default();
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(AFFINITY_LABEL.to_owned(), affinity.clone());
+        }
 
         let is_stopped = matches!(observation.host.swarmd, None | Some(Membership::Inactive));
         if plan.actions.contains(&Action::Join) && is_stopped {
@@ -594,19 +586,4 @@ async fn addresses(observation: &Observation, port: u16) -> anyhow::Result<Addre
     let engine = observation.engine().and_then(raft_addr);
     let engine = engine.context("cannot join: the Engine on this host is not in the raft group")?;
     Addresses::beside_engine(engine.ip(), port).await
-}
-
-/// Says what each volume affinity means for these stateful services, and how to choose per service.
-/// The command names no service, because pasting it for a database would remove its protection.
-fn explain_affinity(services: &[String]) -> String {
-    format!(
-        "\nThese services keep data in a local volume and are not tied to a node: {}\n\
-         If the node with the data is down or drained, Docker starts such a task elsewhere, with an\n\
-         empty volume. With the volume affinity `require`, the task waits for that node instead.\n\
-         That protects a database, but the service is down until the node returns.\n\
-         A proxy or a cache should rather move. Give those, but no database, this label, now or\n\
-         later, and add it to deploy.labels in their stack files:\n  \
-         docker service update -d --label-add {AFFINITY_LABEL}=prefer SERVICE",
-        sanitize(&services.join(", "))
-    )
 }

@@ -2,6 +2,7 @@
 //! from `swarmd` back to Engines.
 
 use swarm_manager::api::admin::{MemberStatus, RevertObstacle, StatusResponse};
+use swarm_manager::api::labels::AFFINITY_LABEL;
 use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::*;
@@ -212,11 +213,14 @@ fn revert_needs_engines_with_a_free_port() {
     );
 }
 
-#[test]
-fn revert_names_services_that_rely_on_volume_affinity() {
-    let mut service = service_on_port_2378();
+/// Returns a service with a local volume.
+fn database(name: &str, replicas: u64) -> Service {
+    let mut service = Service::default();
     let spec = service.spec.get_or_insert_default();
-    spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService::default()));
+    spec.annotations.get_or_insert_default().name = name.into();
+    spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService {
+        replicas,
+    }));
     spec.task.get_or_insert_default().runtime =
         Some(task_spec::Runtime::Container(ContainerSpec {
             mounts: vec![Mount {
@@ -226,8 +230,67 @@ fn revert_names_services_that_rely_on_volume_affinity() {
             }],
             ..Default::default()
         }));
+    service
+}
+
+#[test]
+fn migration_stops_if_no_manager_could_find_the_data_of_a_service() {
+    let edited = |name: &str, edit: &dyn Fn(&mut ServiceSpec)| {
+        let mut service = database(name, 0);
+        edit(service.spec.get_or_insert_default());
+        service
+    };
+    let services = vec![
+        database("running", 1),
+        database("idle", 0),
+        database("pending", 1),
+        edited("pinned", &|spec| {
+            let task = spec.task.get_or_insert_default();
+            task.placement.get_or_insert_default().constraints = vec!["node.hostname==e1".into()];
+        }),
+        edited("labelled", &|spec| {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(AFFINITY_LABEL.into(), "none".into());
+        }),
+        edited("one-off", &|spec| {
+            let restart = spec
+                .task
+                .get_or_insert_default()
+                .restart
+                .insert(Default::default());
+            restart.set_condition(restart_policy::RestartCondition::None);
+        }),
+    ];
     let inventory = Inventory {
-        services: vec![service],
+        services,
+        located: ["running".to_owned()].into(),
+        ..Default::default()
+    };
+    let about_data = |state: &State| {
+        let mut summaries = finding_summaries(ToSwarmd, state, &inventory);
+        summaries.retain(|summary| summary.contains(" data "));
+        summaries
+    };
+
+    let mut state = mixed_group();
+    assert_eq!(
+        about_data(&state),
+        [
+            "Blocker: no task shows which node has the data of services: idle, pending",
+            "Note: services will wait for the node with their data while it is down or drained: \
+             running, pending"
+        ]
+    );
+
+    // On one host, the data cannot be anywhere else.
+    state.nodes.retain(|node| node.id.ends_with('1'));
+    assert_eq!(about_data(&state), [""; 0]);
+}
+
+#[test]
+fn revert_names_services_that_rely_on_volume_affinity() {
+    let inventory = Inventory {
+        services: vec![database("web", 0)],
         removed_nodes: Some(Vec::new()),
         ..Default::default()
     };

@@ -17,6 +17,7 @@ use swarm_manager::api::admin::{
     TransferVolumesRequest,
 };
 use swarm_manager::api::findings::format_remedies;
+use swarm_manager::api::naming::describe_volumes;
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
@@ -274,10 +275,10 @@ async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow
             .filter(|copy| !copy.is_hint && !copy.left_behind)
         {
             note!(
-                "{}.{} now uses volume {} on the new node. The data on the old node is not copied.",
+                "{}.{} now uses {} on the new node. The data on the old node is not copied.",
                 copy.service,
                 volume.slot,
-                volume.name
+                describe_volumes(&[&volume.name])
             );
         }
     }

@@ -165,10 +165,11 @@ impl Reconciler for SchedulerLoop {
     const BURST_COOLDOWN: Duration = Duration::from_millis(500);
 
     fn interests(&self) -> Vec<Interest> {
-        use RecordTable::{ClusterVolume, LocalVolume, VolumePin};
+        use RecordTable::{ClusterVolume, LocalVolume, SharedDirectories, VolumePin};
         use Table::{Cluster, Node, Service, Task, Volume};
         let objects = [Task, Node, Service, Cluster, Volume].map(Interest::Table);
-        let records = [ClusterVolume, LocalVolume, VolumePin].map(Interest::Records);
+        let records =
+            [ClusterVolume, LocalVolume, SharedDirectories, VolumePin].map(Interest::Records);
         objects.into_iter().chain(records).collect()
     }
 

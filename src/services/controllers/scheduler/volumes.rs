@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::placement::SortKeyInputs;
 use super::state::State;
+use crate::api::naming::describe_volumes;
 use crate::api::task;
 use crate::api::types::Node;
 use crate::services::model::csi::claims::{Cause, Obstacle};
@@ -55,7 +56,10 @@ pub(super) fn target<'a>(
         },
         Decision::AwaitHome { service, volume } => Target::None {
             volume,
-            reason: format!("waiting for volume {volume} (service {service} has not started)"),
+            reason: format!(
+                "waiting for {} (service {service} has not started)",
+                describe_volumes(&[volume])
+            ),
         },
     }
 }

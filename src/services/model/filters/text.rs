@@ -5,7 +5,7 @@
 use super::rejection::{Reason, Resource, Shortage};
 use super::survey::{ExampleNode, RejectionGroup};
 use crate::api::admin::{RejectedNode, RejectionReport, Shortage as ShortageInfo};
-use crate::api::naming::node_display_name;
+use crate::api::naming::{describe_volumes, node_display_name};
 use crate::api::types::TaskSpec;
 use crate::services::model::csi::claims::Cause;
 
@@ -87,7 +87,7 @@ pub(crate) fn constraint(spec: &TaskSpec, position: usize) -> &str {
 /// Describes rejected nodes, in a phrase that follows their count: `drained` in `3 drained`.
 pub(crate) fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
-        Reason::Volume(name) => format!("without the data of volume {name}"),
+        Reason::Volume(name) => format!("without the data of {}", describe_volumes(&[name])),
         Reason::Down => "down".to_owned(),
         Reason::Unreachable => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),

@@ -110,7 +110,6 @@ pub enum Remedy {
     Require {
         service: String,
     },
-    RequireByDefault,
     Explain {
         service: String,
     },
@@ -236,6 +235,10 @@ pub enum Remedy {
     Prefer {
         service: String,
     },
+    /// Give a service the volume affinity `none`, because every node has its directories.
+    DeclareShared {
+        service: String,
+    },
     /// Decide for each service with local volumes whether it may move to a node without its data.
     ChooseAffinity,
     /// Create a cluster volume again, with a valid access mode.
@@ -335,15 +338,12 @@ impl Remedy {
                 to.name,
                 from.name,
                 names.word(&from.id),
-                volumes.join(" ")
+                shell_words(volumes)
             ),
             Remedy::Require { service } => format!(
                 "run `swarmctl service update --label-add {AFFINITY_LABEL}=require {service}`, and \
                  add that label to its stack file"
             ),
-            Remedy::RequireByDefault => {
-                String::from("run `swarmctl cluster update --volume-affinity require`")
-            }
             Remedy::Explain { service } => {
                 format!("remove the cause that `swarmctl service explain {service}` shows")
             }
@@ -354,7 +354,7 @@ impl Remedy {
                 "to go on without the data on node {name}, which is then lost to the service, run \
                  `swarmctl volume release --node {} {}`",
                 names.word(id),
-                volumes.join(" ")
+                shell_words(volumes)
             ),
             Remedy::CreateVolume { volume } => format!(
                 "run `docker volume create --driver PLUGIN --type mount {}`, which a stack file \
@@ -513,6 +513,10 @@ impl Remedy {
                  the local data, run `swarmctl service update --label-add {AFFINITY_LABEL}=prefer \
                  {service}`{IN_STACK_FILE}"
             ),
+            Remedy::DeclareShared { service } => format!(
+                "if every node has that path on shared storage, run `swarmctl service update \
+                 --label-add {AFFINITY_LABEL}=none {service}`{IN_STACK_FILE}"
+            ),
             Remedy::ChooseAffinity => format!(
                 "give a proxy, a cache or a service on shared storage the label \
                  `{AFFINITY_LABEL}=prefer`, so that it moves, and a database \
@@ -563,6 +567,11 @@ impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text(&NodeNames::default()))
     }
+}
+
+fn shell_words(words: &[String]) -> String {
+    let quoted: Vec<String> = words.iter().map(|word| shell_word(word)).collect();
+    quoted.join(" ")
 }
 
 pub(super) fn removal_flags(constraints: &[String]) -> String {

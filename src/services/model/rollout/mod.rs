@@ -99,6 +99,7 @@ pub(crate) fn replace_spec(
         Some(before) => status::restore(service, &before),
         None => status::set_hold(service, new_hold, now),
     }
+    status::note_database(service);
 
     // Without a status, the `docker` CLI would wait for tasks that have already succeeded to run.
     if awaits_success_status(&*tx, service)

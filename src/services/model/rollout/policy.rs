@@ -8,7 +8,7 @@ use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
 use crate::services::model::tasks::lifecycle::SETTLING_TIME;
-use crate::services::model::volumes::spec::Affinity;
+use crate::services::model::volumes::spec::{allows_one_writer, is_database};
 use crate::services::model::workload::{Goal, Phase, Workload};
 
 /// The update or rollback configuration of a service, with defaults filled in.
@@ -58,13 +58,23 @@ impl Policy {
 }
 
 /// Returns the rollback configuration during a rollback, and otherwise the update configuration.
-fn config(service: &Service) -> UpdateConfig {
+fn requested_config(service: &Service) -> UpdateConfig {
     let config = if Phase::of(service).is_unfinished_rollback() {
         service.spec().rollback
     } else {
         service.spec().update
     };
-    let mut config = config.unwrap_or_else(defaults::update_config);
+    config.unwrap_or_else(defaults::update_config)
+}
+
+/// Returns true if a rollout stops first against its configuration, since it is of a database.
+pub(super) fn protects_database(service: &Service) -> bool {
+    requested_config(service).order() == UpdateOrder::StartFirst && is_database(service.spec())
+}
+
+/// Returns the [requested configuration](requested_config), as far as it can be honoured.
+fn config(service: &Service) -> UpdateConfig {
+    let mut config = requested_config(service);
 
     if changes_resolution_mode(service) {
         config.parallelism = 0;
@@ -72,7 +82,7 @@ fn config(service: &Service) -> UpdateConfig {
     }
 
     // With start-first, the old and the new task would write to the same volume at once.
-    if Affinity::labelled(service.spec()) == Some(Affinity::Require) {
+    if config.order() == UpdateOrder::StartFirst && allows_one_writer(service.spec()) {
         config.set_order(UpdateOrder::StopFirst);
     }
     config

@@ -24,6 +24,9 @@ use crate::storage::{By, StoreError, Tx};
 /// The suffix of an update's status message if an old task had to stop earlier than usual.
 const STOP_FIRST_NOTE: &str = "; old tasks stopped first where new ones needed their ports, addresses, volumes or room on a node";
 
+/// The note in the status message of a database's update that does not honour start-first.
+const DATABASE_NOTE: &str = "; a database server stops first, since two would corrupt its data";
+
 /// The note in the status message of a start-first update that waits for another service's update
 /// to free capacity on a node. That service's name follows.
 const TURNS_NOTE: &str = "; taking turns for room on a node with service ";
@@ -108,7 +111,10 @@ impl StatusChange {
         };
 
         match self {
-            StatusChange::Begin => *status = begun(now),
+            StatusChange::Begin => {
+                *status = begun(now);
+                note_database(&mut service);
+            }
             StatusChange::Complete { failures, .. } => {
                 let (state, message) = if rolling_back {
                     (UpdateState::RollbackCompleted, "rollback completed")
@@ -121,6 +127,9 @@ impl StatusChange {
                     1 => format!("{message}; 1 task failed"),
                     _ => format!("{message}; {failures} tasks failed"),
                 };
+                if policy::protects_database(before) {
+                    status.message.push_str(DATABASE_NOTE);
+                }
                 if has_stop_first_note(before) {
                     status.message.push_str(STOP_FIRST_NOTE);
                 }
@@ -173,6 +182,16 @@ fn begun(now: Timestamp) -> UpdateStatus {
         message: "update in progress".to_owned(),
         started_at: Some(now),
         completed_at: None,
+    }
+}
+
+/// Says in the status of a rollout that has just begun why it stops first, if it is of a database.
+pub(super) fn note_database(service: &mut Service) {
+    if policy::is_in_progress(service)
+        && policy::protects_database(service)
+        && !service.update_status().message.contains(DATABASE_NOTE)
+    {
+        service.update_status.get_or_insert_default().message += DATABASE_NOTE;
     }
 }
 
@@ -285,6 +304,7 @@ pub(crate) fn roll_back(service: &mut Service, now: Timestamp) {
         message: "manually requested rollback".into(),
         ..begun(now)
     });
+    note_database(service);
 }
 
 /// Exchanges the spec and the previous spec. Neither credentials, nor a stop, nor the addition of a

@@ -204,8 +204,8 @@ fn retired_writers(
     Ok(writers)
 }
 
-/// Returns true if two tasks write to the same local volume, or are the same replica by name and
-/// have writable mounts. A common bind mount alone does not count: it is often a socket.
+/// Returns true if two tasks write to the same local volume or host directory, or are the same
+/// replica by name and have writable mounts.
 fn share_data(a: &Task, b: &Task) -> bool {
     let is_same_replica = a.service_annotations().name == b.service_annotations().name
         && a.slot == b.slot

@@ -23,7 +23,7 @@ use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::policy::stops_before_pull;
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::volumes::spec::{gives_up_data, has_exclusive_volume};
+use crate::services::model::volumes::spec::{gives_up_data, has_exclusive_volume, is_database};
 use crate::services::model::wait::Cause;
 use crate::services::model::{drain, rollout};
 use crate::storage::{By, Source, StoreError};
@@ -122,7 +122,9 @@ pub(super) fn plan(
     let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
     let starts_first = match trigger {
         Trigger::Update => rollout::is_start_first(service),
-        Trigger::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => !is_exclusive,
+        Trigger::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => {
+            !is_exclusive && !is_database(service.spec())
+        }
         Trigger::Rebalance if service.spec().update.is_none() => !writes,
         Trigger::Drain | Trigger::Rebalance => rollout::is_start_first(service) && !writes,
     };

@@ -25,7 +25,7 @@ use super::spec::Replica;
 use super::{pin, stored, tasks};
 use crate::api::admin::awaited_volume::State;
 use crate::api::admin::{AwaitedVolume, LocalVolume};
-use crate::api::naming::node_display_name;
+use crate::api::naming::{is_directory, node_display_name};
 use crate::api::task;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::TaskFacts;
@@ -79,6 +79,8 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
         }
     }
 
+    // A host directory is not checked. An Engine does not create one, so a task without it fails.
+    services_by_volume.retain(|name, _| !is_directory(name));
     for name in names_on(view, node_id)? {
         services_by_volume.remove(&name);
     }

@@ -10,6 +10,8 @@ pub(crate) struct DataCopy {
     /// The names of the node and of the service's stack, which are kept after their removal.
     pub hostname: String,
     pub stack: String,
+    /// Whether the service was a one-off command.
+    pub is_one_off: bool,
     pub role: Role,
     pub since: Since,
     pub first_task: Option<FirstTask>,
@@ -67,6 +69,11 @@ impl DataCopy {
     }
 }
 
+/// Returns true if the current one of a service's copies ties its replica to a node.
+pub(super) fn has_home(copies: &[DataCopy]) -> bool {
+    copies.first().is_some_and(|copy| !copy.is_hint())
+}
+
 impl From<VolumeCopy> for DataCopy {
     fn from(stored: VolumeCopy) -> DataCopy {
         let role = if stored.is_hint {
@@ -90,6 +97,7 @@ impl From<VolumeCopy> for DataCopy {
             node_id: stored.node_id,
             hostname: stored.hostname,
             stack: stored.stack,
+            is_one_off: stored.is_one_off,
             role,
             since: match stored.since {
                 0 => Since::Retired,
@@ -109,6 +117,7 @@ impl From<DataCopy> for VolumeCopy {
             node_id: copy.node_id,
             hostname: copy.hostname,
             stack: copy.stack,
+            is_one_off: copy.is_one_off,
             is_hint: copy.role == Role::Hint,
             is_tentative: copy.role == Role::TentativeHome,
             left_behind: matches!(copy.role, Role::Left | Role::LeftByPin),

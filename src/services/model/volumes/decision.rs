@@ -5,12 +5,14 @@
 //! backup container or a dump job lands on the database's node.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::copy::{DataCopy, Since};
 use super::spec::{Affinity, Policy, Replica, Scale};
 use crate::api::admin::VolumePin;
+use crate::api::naming::{describe_volumes, is_directory};
 
 /// Maximum number of nodes with volume data that one message lists.
 const LISTED_HOMES_MAX: usize = 4;
@@ -39,6 +41,10 @@ impl Home {
             service: copy.service.clone(),
             volumes: vec![volume.to_owned()],
         }
+    }
+
+    pub(crate) fn is_of_directories(&self) -> bool {
+        self.volumes.iter().all(|name| is_directory(name))
     }
 }
 
@@ -101,9 +107,11 @@ pub(super) enum NeighborData {
         is_current: bool,
         /// Whether the node exists and fails the constraints of the task that is to be placed.
         is_excluded: bool,
+        /// Whether the node exists and accepts tasks.
+        is_available: bool,
     },
-    /// The node on which a job has written to the volume, as when loading a dump. A node where a
-    /// service keeps that volume's data takes precedence.
+    /// The node on which a job or a one-off command has written to the volume, as when loading a
+    /// dump. A node where a service keeps that volume's data takes precedence.
     Filled(Home),
     /// The ID of a node on which a job, or a task that is not stateful, has mounted the volume.
     Hint(String),
@@ -203,8 +211,7 @@ fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Deci
 fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let (mut homes, hints) = follow(facts, neighbors);
     let is_stateful = facts.replica.is_stateful(facts.policy);
-    let is_reader = facts.replica.writable.is_empty();
-    if homes.is_empty() || !(is_stateful || is_reader) {
+    if homes.is_empty() || !(is_stateful || facts.replica.is_reader()) {
         let own = facts.current_copies().map(|(_, copy)| copy.node_id.clone());
         let homes = homes.into_iter().map(|home| home.node_id);
         let ties = own.chain(homes).chain(hints).collect();
@@ -224,35 +231,47 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
 /// Returns the nodes where a replica should run to share other services' data, best first, and the
 /// nodes that merely have a volume of the same name.
 ///
-/// A common volume name does not always mean common data, so two kinds of service are ignored:
+/// A common volume name does not always mean common data, so three kinds of service are ignored:
 ///
-/// - A service outside the replica's stack that lacks some of the replica's volumes. If ten
+/// - A service outside the replica's stack that lacks some of the replica's named volumes. If ten
 ///   applications each mount `media` beside a volume of their own, `media` is probably shared
 ///   storage, and following it would put all ten on one node.
+/// - A service outside the replica's stack that only has a directory in common with it. Unlike the
+///   name of a volume, a path such as `/data` does not begin with the name of a stack.
 /// - A service whose home the replica's constraints exclude. Two databases that are constrained to
-///   different zones may both call their volume `data`.
+///   different zones may both call their volume `data`. But a service of the same stack that no
+///   longer has the volume was probably renamed, so only a pin lets the replica leave its data.
 fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>) {
     let mut shared: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for neighbor in neighbors {
+    for neighbor in neighbors.iter().filter(|it| !is_directory(&it.volume)) {
         let volumes = shared.entry(&neighbor.service).or_default();
         volumes.insert(&neighbor.volume);
     }
+    let volumes = facts.replica.volumes();
+    let named_count = volumes.filter(|name| !is_directory(name)).count();
 
     // Rank the nodes by who wrote the data there: services that still mount the volume, then
     // services that once did, and then jobs.
     let mut current = Vec::new();
     let mut former = Vec::new();
     let mut filled = Vec::new();
+    let mut excluded = Vec::new();
     let mut hints = Vec::new();
     for neighbor in neighbors {
-        let mounts_no_other =
-            shared[neighbor.service.as_str()].len() == facts.replica.volumes().count();
+        let mounts_no_other = !is_directory(&neighbor.volume)
+            && shared[neighbor.service.as_str()].len() == named_count;
         let is_same_stack = neighbor.stack.is_some() && neighbor.stack == facts.policy.stack;
         if !(mounts_no_other || is_same_stack || neighbor.service == facts.replica.service) {
             continue;
         }
 
         match &neighbor.data {
+            NeighborData::Home {
+                home,
+                is_excluded: true,
+                is_current: false,
+                ..
+            } if is_same_stack && !facts.replica.names_node() => excluded.push(home.clone()),
             NeighborData::Home {
                 is_excluded: true, ..
             }
@@ -270,15 +289,15 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
         }
     }
 
-    let homes = current.into_iter().chain(former).chain(filled);
+    let homes = [current, former, filled, excluded].into_iter().flatten();
     (by_node(homes), hints)
 }
 
 /// Chooses nodes for a replicated job's task, which runs where services keep the volumes it mounts.
 ///
 /// A dump of an empty volume would report success, so the job waits for the data unless its own
-/// spec says otherwise, as with `node.hostname==b`. A constraint that just happens to match one
-/// node, such as `node.role==manager`, only chooses among the nodes that have data.
+/// spec says otherwise, as with `node.hostname==b`. Any other constraint, such as
+/// `node.role==manager`, only chooses among the nodes that have data in the same volume.
 ///
 /// The node of the job's last run counts only for volumes that no such service has. So when the
 /// database moves, the dump moves too.
@@ -296,10 +315,21 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         match &neighbor.data {
             NeighborData::Home {
                 home,
-                is_current: true,
-                ..
-            } => current.push(home.clone()),
-            NeighborData::Home { home, .. } => former.push(home.clone()),
+                is_current,
+                is_excluded,
+                is_available,
+            } => {
+                let candidates = if *is_current {
+                    &mut current
+                } else {
+                    &mut former
+                };
+                candidates.push(Candidate {
+                    home,
+                    is_excluded: *is_excluded,
+                    is_available: *is_available,
+                });
+            }
             NeighborData::Filled(Home { node_id, .. }) | NeighborData::Hint(node_id) => {
                 ties.push(node_id.clone());
             }
@@ -314,7 +344,7 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
 
     // The data of a service that no longer mounts the volume counts only if no current user has
     // any.
-    let followed = if current.is_empty() { former } else { current };
+    let followed = choose_for_job(if current.is_empty() { former } else { current });
     let mut own: Vec<Home> = facts
         .homes()
         .into_iter()
@@ -346,6 +376,51 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         return Decision::Require(homes.swap_remove(chosen));
     }
     require_all(homes)
+}
+
+/// A node on which a service keeps one of a job's volumes.
+struct Candidate<'a> {
+    home: &'a Home,
+    is_excluded: bool,
+    is_available: bool,
+}
+
+/// Returns the homes that a job needs, where one of its volumes has several.
+///
+/// The job's constraints choose among the homes of a volume. Of the remaining homes of a directory,
+/// any will do, since a path such as `/backups` is often on each node for a reason of its own.
+fn choose_for_job(mut candidates: Vec<Candidate<'_>>) -> Vec<Home> {
+    let reachable: BTreeSet<&[String]> = candidates
+        .iter()
+        .filter(|it| !it.is_excluded)
+        .map(|it| it.home.volumes.as_slice())
+        .collect();
+    candidates.retain(|it| !it.is_excluded || !reachable.contains(it.home.volumes.as_slice()));
+
+    // The best node has the most of the job's volumes, and accepts tasks.
+    let mut volumes_by_node: BTreeMap<&str, BTreeSet<&[String]>> = BTreeMap::new();
+    for Candidate { home, .. } in &candidates {
+        let volumes = volumes_by_node.entry(&home.node_id).or_default();
+        volumes.insert(&home.volumes);
+    }
+    let mut ranked: Vec<&Candidate<'_>> = candidates.iter().collect();
+    ranked.sort_by_key(|it| {
+        let node_id = it.home.node_id.as_str();
+        (
+            Reverse(volumes_by_node[node_id].len()),
+            !it.is_available,
+            node_id,
+        )
+    });
+    let mut best_nodes: BTreeMap<&[String], &str> = BTreeMap::new();
+    for Candidate { home, .. } in ranked {
+        best_nodes.entry(&home.volumes).or_insert(&home.node_id);
+    }
+
+    let homes = candidates.iter().map(|it| it.home).filter(|home| {
+        !home.is_of_directories() || best_nodes[home.volumes.as_slice()] == home.node_id
+    });
+    homes.cloned().collect()
 }
 
 fn require_all(homes: Vec<Home>) -> Decision {
@@ -388,9 +463,8 @@ pub(crate) fn list(homes: &[Home]) -> String {
 
 impl fmt::Display for Home {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let plural = if self.volumes.len() == 1 { "" } else { "s" };
-        let volumes = self.volumes.join(", ");
-        write!(f, "volume{plural} {volumes} on node {}", self.hostname)
+        let volumes = describe_volumes(&self.volumes);
+        write!(f, "{volumes} on node {}", self.hostname)
     }
 }
 
@@ -412,9 +486,10 @@ impl fmt::Display for Decision {
                 write!(f, "requires {}, but can run on only one node", list(homes))
             }
             Decision::AwaitHome { service, volume } => {
+                let volume = describe_volumes(&[volume]);
                 write!(
                     f,
-                    "requires volume {volume} of service {service}, which has not started"
+                    "requires {volume} of service {service}, which has not started"
                 )
             }
         }

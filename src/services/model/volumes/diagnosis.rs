@@ -150,6 +150,16 @@ pub(crate) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
 
+/// Returns the remedy for a task that waits for a directory which may be a share that only the
+/// workers mount. The managers cannot see that.
+pub(crate) fn declare_shared(service: &Service, home: &Home) -> Option<Remedy> {
+    let spec = service.spec();
+    let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
+    (home.is_of_directories() && !has_chosen).then(|| Remedy::DeclareShared {
+        service: spec.annotations().name.clone(),
+    })
+}
+
 /// Returns the remedies that start a task without its data. The affinity `prefer` is suggested only
 /// for a single replica without an affinity label or a node constraint. With several replicas, it
 /// would let each of them start on an empty volume in turn.

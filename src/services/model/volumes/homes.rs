@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::copy::{DataCopy, Since};
+use super::copy::{DataCopy, Since, has_home};
 use super::decision::{Decision, Facts, Home, Neighbor, NeighborData, by_node, decide};
 use super::maintenance::{Key, MaintenanceOp, choose_evictions};
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored::{self, SlotData};
 use super::{pin, tasks};
-use crate::api::admin::{LocalVolume, VolumePin};
-use crate::api::naming::node_display_name;
+use crate::api::admin::{LocalVolume, SharedDirectories, VolumePin};
+use crate::api::naming::{is_directory, node_display_name};
 use crate::api::pair;
 use crate::api::release;
 use crate::api::task::{self, RUNNING};
@@ -49,11 +49,14 @@ pub(crate) struct Homes {
     hostnames: BTreeSet<(String, String)>,
     /// All services, by name.
     services: HashMap<String, Owner>,
-    /// The names of the services whose replica 1 writes to a volume, by volume name.
+    /// The names of the services whose replica 1 writes to a volume, by volume name. One-off
+    /// commands are left out, since no task waits for them.
     writers: HashMap<String, BTreeSet<String>>,
     entries: BTreeMap<Key, Entry>,
     /// The recorded constraints with which operators move services to one node, by service name.
     pins: HashMap<String, VolumePin>,
+    /// The directories that are on network storage, by service name.
+    shared_paths: HashMap<String, Vec<String>>,
     /// The runnable tasks that mount local volumes, by ID.
     users: HashMap<Arc<str>, User>,
     /// The IDs of the tasks that must run beside another service's data (jobs and read-only users),
@@ -176,7 +179,8 @@ impl Writers<'_> {
 
         let followed = self.all.iter().take(FOLLOWED_SLOTS_MAX).find(|writer| {
             let is_same_stack = policy.stack.is_some() && policy.stack == writer.policy.stack;
-            is_same_stack || reader.volumes().all(|name| writer.replica.writes(name))
+            let mut named = reader.volumes().filter(|name| !is_directory(name));
+            is_same_stack || (!is_directory(volume) && named.all(|it| writer.replica.writes(it)))
         });
         let home = match followed {
             Some(writer) => writer.home,
@@ -228,6 +232,7 @@ impl Homes {
             homes.observe_volume(None, Some(stored))
         })?;
         view.each_record(Query::all(), |stored| homes.observe_pin(stored.record))?;
+        view.each_record(Query::all(), |stored| homes.observe_shared(stored.record))?;
         Ok(homes)
     }
 
@@ -241,7 +246,9 @@ impl Homes {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
 
-        let volumes: BTreeSet<_> = replicas.iter().flat_map(Replica::volumes).collect();
+        let with_options = replicas.iter().flat_map(|replica| &replica.with_options);
+        let volumes = replicas.iter().flat_map(Replica::volumes);
+        let volumes: BTreeSet<_> = volumes.chain(with_options).collect();
         for volume in volumes {
             let query = Query::volumes_named(volume);
             view.each_record(query, |stored| homes.observe_volume(None, Some(stored)))?;
@@ -252,12 +259,12 @@ impl Homes {
 
         // Load every service that has written to the same volumes, since the replicas may have to
         // run beside its data.
-        let names: BTreeSet<_> = homes
-            .entries
-            .keys()
-            .map(|key| key.service.clone())
-            .collect();
-        for name in names {
+        let users = homes.entries.keys().map(|key| key.service.clone());
+        let own_name = service.spec().annotations().name.clone();
+        for name in users.chain([own_name]).collect::<BTreeSet<_>>() {
+            if let Some(shared) = view.get_record::<SharedDirectories>(&name)? {
+                homes.observe_shared(shared);
+            }
             for other in view.find::<Service>(By::Name(name))? {
                 homes.observe_service(&other);
             }
@@ -306,11 +313,12 @@ impl Homes {
     pub(crate) fn observe_service(&mut self, service: &Service) -> bool {
         let name = &service.spec().annotations().name;
         let old = self.take_owner(name).filter(|old| old.id == service.id);
-        let policy = Policy::new(service.spec(), &self.cluster);
+        let policy = self.policy(service);
         let has_new_policy = old.as_ref().is_some_and(|old| old.policy != policy);
 
         let first_replica = Replica::of_service(service, 1);
-        for volume in first_replica.iter().flat_map(|replica| &replica.writable) {
+        let lasting = first_replica.iter().filter(|_| !policy.is_one_off);
+        for volume in lasting.flat_map(|replica| &replica.writable) {
             self.writers
                 .entry(volume.clone())
                 .or_default()
@@ -337,6 +345,13 @@ impl Homes {
         has_volumes
     }
 
+    /// Returns the volume settings of a service.
+    pub(crate) fn policy(&self, service: &Service) -> Policy {
+        let shared = self.shared_paths.get(&service.spec().annotations().name);
+        let shared = shared.cloned().unwrap_or_default();
+        Policy::new(service.spec(), &self.cluster, shared)
+    }
+
     pub(crate) fn remove_service(&mut self, service: &Service) {
         self.take_owner(&service.spec().annotations().name);
     }
@@ -358,9 +373,25 @@ impl Homes {
         Some(owner)
     }
 
-    /// Applies a store change to the index. Returns true if it concerns a volume's location or a
-    /// service's recorded constraints.
+    /// Applies a store change to the index. Returns true if it concerns a volume's location, or a
+    /// service's recorded constraints or shared directories.
     pub(crate) fn observe_record(&mut self, change: &Change) -> bool {
+        match change.records::<SharedDirectories>() {
+            (_, Some(shared)) => self.observe_shared(shared.record),
+            (Some(removed), None) => drop(self.shared_paths.remove(&removed.record.service)),
+            (None, None) => return self.observe_pin_or_volume(change),
+        }
+        true
+    }
+
+    fn observe_shared(&mut self, shared: SharedDirectories) {
+        if let Some(owner) = self.services.get_mut(&shared.service) {
+            owner.policy.shared_paths.clone_from(&shared.paths);
+        }
+        self.shared_paths.insert(shared.service, shared.paths);
+    }
+
+    fn observe_pin_or_volume(&mut self, change: &Change) -> bool {
         match (change.records::<VolumePin>(), change.records()) {
             ((_, Some(pin)), _) => self.observe_pin(pin.record),
             ((Some(removed), None), _) => drop(self.pins.remove(&removed.record.service)),
@@ -438,7 +469,7 @@ impl Homes {
 
             // Watch unstarted tasks that were placed beside another service's data, in case that
             // data moves. Any other task is checked against its own volume records when it starts.
-            let is_follower = task.job_iteration.is_some() || user.replica.writable.is_empty();
+            let is_follower = task.job_iteration.is_some() || user.replica.is_reader();
             if user.is_started {
                 self.prepared.remove(task.id.as_str());
             } else if is_follower {
@@ -596,6 +627,7 @@ impl Homes {
                 home,
                 is_current: true,
                 is_excluded,
+                ..
             } = neighbor.data
             {
                 if is_excluded {
@@ -730,7 +762,8 @@ impl Homes {
                 let replica = &user.replica;
                 // Several replicas that write to volumes of their own are meant to spread.
                 if !replica.writes(&key.volume)
-                    && (policy.is_single() || replica.writable.is_empty())
+                    && policy.is_local(&key.volume)
+                    && (policy.is_single() || replica.is_reader())
                     && let Some(data) = of_volume.missed_by(&key.volume, replica, policy, node_id)
                 {
                     missed.entry(user.service_id.as_str()).or_insert(data);
@@ -793,9 +826,11 @@ impl Homes {
 
         let mut copies = Vec::new();
         if policy.is_recorded() {
-            for volume in &replica.writable {
+            for volume in replica.local_writable(policy).chain(&replica.with_options) {
                 let key = Key::new(volume, &replica.service, replica.slot);
-                if let Some(entry) = self.entries.get(&key) {
+                if let Some(entry) = self.entries.get(&key)
+                    && (replica.writes(volume) || has_home(&entry.copies))
+                {
                     copies.push((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())));
                 }
             }
@@ -819,7 +854,8 @@ impl Homes {
     fn neighbors(&self, facts: &Facts<'_>) -> Vec<Neighbor> {
         let mut neighbors = Vec::new();
         let mut expansions = Expansions::default();
-        for volume in facts.replica.volumes() {
+        let volumes = facts.replica.volumes();
+        for volume in volumes.filter(|name| facts.policy.is_local(name)) {
             for service in self.services_using(volume) {
                 if service != facts.replica.service || facts.policy.is_single() {
                     neighbors.extend(self.uses_by(service, volume, facts, &mut expansions));
@@ -854,9 +890,8 @@ impl Homes {
         expansions: &mut Expansions<'a>,
     ) -> Vec<Neighbor> {
         let owner = self.services.get(service);
-        if owner.is_some_and(|owner| {
-            owner.policy.affinity() == Affinity::None || owner.policy.scale == Scale::Global
-        }) {
+        if owner.is_some_and(|owner| !owner.policy.is_recorded() || !owner.policy.is_local(volume))
+        {
             return Vec::new();
         }
 
@@ -904,6 +939,7 @@ impl Homes {
                     .and_then(|owner| owner.service.as_deref())
                     .is_some_and(|service| Workload::of(service).hold.is_some());
             let is_pending = replicas > 0
+                && owner.is_some_and(|owner| !owner.policy.is_one_off)
                 && !follows_command
                 && expansions
                     .writer(owner, slot, volume)
@@ -920,9 +956,18 @@ impl Homes {
             let is_current = writer.is_some();
             let is_unbound = copy.is_hint()
                 && (service == facts.replica.service || !writer.is_some_and(is_stateful));
-            if is_unbound || owner.is_some_and(|owner| owner.policy.scale == Scale::Job) {
-                let is_followed =
-                    slot == FIRST_JOB_SLOT && !self.excludes(facts.replica, &copy.node_id);
+            let is_job = owner.is_some_and(|owner| owner.policy.scale == Scale::Job);
+            let is_one_off = service != facts.replica.service
+                && owner.map_or(copy.is_one_off, |owner| owner.policy.is_one_off);
+            if is_unbound || is_job || is_one_off {
+                // One-off commands do not follow each other, or all runs of a pipeline would be
+                // tied to the node of the first.
+                let has_filled = if is_one_off {
+                    !is_unbound && !facts.policy.is_one_off
+                } else {
+                    slot == FIRST_JOB_SLOT
+                };
+                let is_followed = has_filled && !self.excludes(facts.replica, &copy.node_id);
                 let data = if is_followed {
                     NeighborData::Filled(Home::new(volume, &copy))
                 } else {
@@ -936,6 +981,9 @@ impl Homes {
                 is_current,
                 is_excluded: service != facts.replica.service
                     && self.excludes(facts.replica, &copy.node_id),
+                is_available: self.nodes.get(&copy.node_id).is_some_and(|node| {
+                    !task::is_down_drained_or_removed(Some(node)) && !task::is_paused(node)
+                }),
             };
             neighbor(&copy.stack, data)
         });
@@ -1043,7 +1091,6 @@ impl Homes {
         let is_scaling_down = owner.policy.is_single() && owner.task_ids.len() > TASKS_PER_SLOT_MAX;
         user.is_started
             && owner.policy.is_recorded()
-            && !user.replica.writable.is_empty()
             && !is_scaling_down
             && self
                 .facts(&user.replica)

@@ -32,7 +32,7 @@ impl Key {
     pub(super) fn is_used_by(&self, service: &Service) -> bool {
         let specs = service.spec.iter().chain(&service.previous_spec);
         let mut replicas = specs.filter_map(|spec| Replica::of_spec(&service.id, spec, self.slot));
-        replicas.any(|replica| replica.writes(&self.volume))
+        replicas.any(|it| it.writes(&self.volume) || it.with_options.contains(&self.volume))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Volume affinity: a stateful task starts only on its *home*, the node that holds the data of its
 //! local volumes. On any other node the Engine would create an empty volume of the same name, and
-//! a database would initialize it and accept writes. `docs/design/volumes.md` has the rules, each
-//! with an example.
+//! a database would initialize it and accept writes. A directory of the host counts as such a volume.
+//! `docs/design/volumes.md` has the rules, each with an example.
 //!
 //! The data that one service has written to a volume on one node is a *copy*. For a task that is
 //! not stateful, such as one of three web servers with a cache, the node of the current copy is
@@ -9,12 +9,14 @@
 //! a record, as after a migration, by recording the task's node.
 //!
 //! - [`spec`]: the volumes and the affinity that a spec asks for.
+//! - `directories`, [`shares`]: the host paths that hold data, and those that all nodes have.
+//! - `servers`: the databases whose old task stops first.
 //! - `stored`, `copy`, `pin`: the records.
 //! - `decision`: the pure function that says where a task may run.
 //! - `tasks`: the checks and edits that accompany a task's changes, in their transactions.
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
 //! - `awaited`: the volumes whose data must be confirmed on a restored host.
-//! - `options`: the warnings about a driver or options that an Engine ignores.
+//! - `options`: the guard against a driver or options that an Engine ignores.
 //! - `diagnosis`: the texts and remedies for a task that is separated from its data.
 //! - `maintenance`: background maintenance of the records, which the scheduler runs.
 
@@ -22,10 +24,13 @@ pub(crate) mod awaited;
 pub(crate) mod copy;
 pub(crate) mod decision;
 pub(crate) mod diagnosis;
+pub(crate) mod directories;
 pub(crate) mod homes;
 pub(crate) mod maintenance;
 pub(crate) mod options;
 pub(crate) mod pin;
+pub(crate) mod servers;
+pub mod shares;
 pub mod spec;
 pub(crate) mod stored;
 pub(crate) mod tasks;

@@ -1,8 +1,8 @@
-//! Pins: changes of a service's constraints after which just one node meets them.
+//! Pins: changes of the constraints `node.id==` and `node.hostname==`, which name one node.
 //!
 //! A pin is how an operator tells a stateful task to leave its home. Adding `node.hostname==b` lets
-//! the database move to b once. Moving a node label later does not move it again: the operator who
-//! relabels a node may not be thinking of the database at all.
+//! the database move to b once. No other constraint does that, even if just one node meets it: the
+//! operator who adds `node.role==manager` to a stack may not be thinking of the database at all.
 //!
 //! A pin only permits the move. The home changes when a task is told to start on b, so an update
 //! that is rolled back before that leaves the home where it was. The new home is *tentative* until
@@ -18,7 +18,7 @@ use super::decision::{Home, by_node};
 use super::spec::Replica;
 use super::stored;
 use crate::api::admin::VolumePin;
-use crate::api::constraint::{matches_all, parse_all};
+use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::types::{Node, Service, ServiceSpec};
 use crate::api::{pair, task};
 use crate::storage::records::hashed_id;
@@ -57,12 +57,12 @@ fn is_for(pin: &VolumePin, constraints: &[String]) -> bool {
     normalized(&pin.constraints) == normalized(constraints)
 }
 
-/// Records the constraints that a client has given a service. If they have changed and match
-/// exactly one node, the record permits the service to leave its data and move there.
+/// Records the constraints that a client has given a service. If they name another node than
+/// before, the record permits the service to leave its data and move there.
 ///
 /// `old` is `None` for a new service, which is compared with the last service of the same name.
 /// Otherwise `docker stack rm` and a deploy of the same file would count as a change of
-/// constraints, and could move a database after a node label has moved.
+/// constraints, and could move a database after a new host has taken a name.
 pub(crate) fn record(
     tx: &mut Tx,
     service: &Service,
@@ -80,18 +80,22 @@ pub(crate) fn record(
         return Ok(());
     }
 
-    // Only a change of the constraints permits a move. Unchanged ones are stored without a node.
-    let node_id = if is_changed {
-        sole_node(&*tx, &replica.constraints)?
-    } else {
-        None
-    };
-    let pin = VolumePin {
-        service: replica.service,
+    let mut pin = VolumePin {
+        service: replica.service.clone(),
         constraints: normalized(&replica.constraints),
-        node_id: node_id.unwrap_or_default(),
+        node_id: String::new(),
         since: tx.stamp().version,
     };
+    if let Some(node_id) = newly_named_node(&*tx, &replica, old)? {
+        pin.node_id = node_id;
+    } else if let Some(earlier) = tx.get_record::<VolumePin>(&replica.service)?
+        && replica.names_node()
+        && naming(&earlier.constraints) == naming(&replica.constraints)
+    {
+        // A change of the other constraints neither renews a pin nor ends it.
+        pin.node_id = earlier.node_id;
+        pin.since = earlier.since;
+    }
 
     match tx.put_record(&pin, &pin.service) {
         // An undecodable record must not prevent an unrelated update or the service's removal.
@@ -118,19 +122,67 @@ fn is_changed(
     })
 }
 
+/// Returns the constraints that name a node, in their recorded form.
+fn naming(constraints: &[String]) -> Vec<String> {
+    let mut naming = constraints.to_vec();
+    naming.retain(|text| Constraint::parse(text).is_ok_and(|parsed| parsed.names_node()));
+    normalized(&naming)
+}
+
+/// Returns the ID of the node that a replica's constraints name, unless they did so before.
+fn newly_named_node(
+    source: &impl Source,
+    replica: &Replica,
+    old: Option<&ServiceSpec>,
+) -> Result<Option<String>, StoreError> {
+    let before = match old {
+        Some(old) => naming(&old.task().placement().constraints),
+        None => naming(
+            &source
+                .record_or_default::<VolumePin>(&replica.service)?
+                .constraints,
+        ),
+    };
+    if !replica.names_node()
+        || naming(&replica.constraints) == before
+        || !is_changed(source, replica, old)?
+    {
+        return Ok(None);
+    }
+
+    // The node counts in whichever state it is. If several have that hostname, as after a host has
+    // joined again, the other constraints must tell them apart.
+    let constraints = parse_all(&replica.constraints).unwrap_or_default();
+    let mut nodes = source.find::<Node>(By::All)?;
+    nodes.retain(|node| {
+        let mut naming = constraints.iter().filter(|it| it.names_node());
+        pair::engine_id(node).is_none() && naming.all(|it| it.matches(node))
+    });
+    if nodes.len() > 1 {
+        nodes.retain(|node| matches_all(&constraints, node));
+    }
+    Ok(match nodes.as_slice() {
+        [node] => Some(node.id.clone()),
+        _ => None,
+    })
+}
+
 /// Returns true if two specs differ in their constraints.
 pub(crate) fn changes_constraints(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     normalized(&old.task().placement().constraints)
         != normalized(&new.task().placement().constraints)
 }
 
-/// Returns the record of the constraints of `spec`, if the `next` spec changes those constraints.
+/// Returns the record of the constraints of `spec`, if the `next` spec changes those constraints
+/// and does not name the same node.
 pub(super) fn dropped_by(
     source: &impl Source,
     spec: &ServiceSpec,
     next: &ServiceSpec,
 ) -> Result<Option<VolumePin>, StoreError> {
-    if !changes_constraints(spec, next) {
+    let named = naming(&spec.task().placement().constraints);
+    let keeps_node = !named.is_empty() && named == naming(&next.task().placement().constraints);
+    if keeps_node || !changes_constraints(spec, next) {
         return Ok(None);
     }
     let pin = source.get_record::<VolumePin>(&spec.annotations().name)?;
@@ -188,9 +240,7 @@ pub(crate) fn left_by_restore(
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<Home>, StoreError> {
     if let Some(replica) = Replica::of_spec(service_id, spec, 1)
-        && !replica.constraints.is_empty()
-        && is_changed(source, &replica, old)?
-        && let Some(node_id) = sole_node(source, &replica.constraints)?
+        && let Some(node_id) = newly_named_node(source, &replica, old)?
     {
         return Ok(left_for_copies(source, service_id, spec, &node_id)?.unwrap_or_default());
     }
@@ -227,15 +277,4 @@ fn left_for_copies(
 /// compared with them. A service that predates pin records has no record yet.
 pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     record(tx, service, Some(service.spec()))
-}
-
-/// Returns the ID of the only node that meets the constraints, in whichever state it is.
-fn sole_node(source: &impl Source, constraints: &[String]) -> Result<Option<String>, StoreError> {
-    let constraints = parse_all(constraints).unwrap_or_default();
-    let mut nodes = source.find::<Node>(By::All)?;
-    nodes.retain(|node| pair::engine_id(node).is_none() && matches_all(&constraints, node));
-    Ok(match nodes.as_slice() {
-        [node] => Some(node.id.clone()),
-        _ => None,
-    })
 }

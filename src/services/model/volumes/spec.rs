@@ -1,13 +1,17 @@
 //! The volumes that tie a task to a node, and the label that says how strongly.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
+use super::directories::{self, host_path, is_data_directory};
+use super::servers;
 use crate::api::constraint::Constraint;
 use crate::api::labels::AFFINITY_LABEL;
-use crate::api::naming::STACK_LABEL;
+use crate::api::naming::{STACK_LABEL, is_directory};
 use crate::api::task;
 use crate::api::template::{Context, Expander};
 use crate::api::types::mount::Type as MountType;
+use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{
@@ -35,10 +39,11 @@ thread_local! {
 #[strum(serialize_all = "lowercase")]
 pub enum Affinity {
     /// Run on the node with the data if it is eligible; otherwise move, and report the data left
-    /// behind. This applies to a cluster that stores no setting.
-    #[default]
+    /// behind.
     Prefer,
-    /// Run only on the node with the data, and stay pending while that node is unavailable.
+    /// Run only on the node with the data, and stay pending while that node is unavailable. This
+    /// applies to a cluster that stores no setting.
+    #[default]
     Require,
     /// Schedule tasks without regard to their local volumes, as SwarmKit does.
     None,
@@ -56,9 +61,9 @@ impl Affinity {
             .or_else(|| Affinity::of_labels(&spec.task().container().labels))
     }
 
-    /// Returns the affinity that applies to a service.
-    pub fn effective(spec: &ServiceSpec, cluster: &Cluster) -> Affinity {
-        Policy::new(spec, cluster).affinity()
+    /// Returns true if a label lets the service run without its data, as a proxy or a cache may.
+    pub(crate) fn is_waived(spec: &ServiceSpec) -> bool {
+        Affinity::labelled(spec).is_some_and(|label| label != Affinity::Require)
     }
 
     fn of_labels(labels: &BTreeMap<String, String>) -> Option<Affinity> {
@@ -78,27 +83,55 @@ pub(crate) enum Scale {
 
 /// The settings of a service that apply to all of its tasks, whichever spec they have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Policy {
-    pub scale: Scale,
-    pub label: Option<Affinity>,
-    pub cluster_default: Option<Affinity>,
-    pub stack: Option<String>,
+pub struct Policy {
+    pub(crate) scale: Scale,
+    pub(crate) label: Option<Affinity>,
+    pub(crate) cluster_default: Option<Affinity>,
+    pub(crate) stack: Option<String>,
+    /// Whether the service is a *one-off command*, such as one run of a pipeline: a replicated
+    /// service with the restart condition `none` and no affinity label.
+    pub(crate) is_one_off: bool,
+    /// The service's directories that are on network storage.
+    pub(crate) shared_paths: Vec<String>,
 }
 
 impl Policy {
-    pub(crate) fn new(spec: &ServiceSpec, cluster: &Cluster) -> Policy {
+    pub fn new(spec: &ServiceSpec, cluster: &Cluster, shared_paths: Vec<String>) -> Policy {
         let stack = spec.annotations().labels.get(STACK_LABEL);
         let stack = stack.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        let scale = match &spec.mode {
+            Some(Mode::Replicated(mode)) => Scale::Replicas(mode.replicas),
+            Some(Mode::ReplicatedJob(_)) => Scale::Job,
+            _ => Scale::Global,
+        };
+        let label = Affinity::labelled(spec);
+        let restart = spec.task().restart.as_ref();
+        let never_restarts =
+            restart.is_some_and(|it| it.condition == RestartCondition::None as i32);
+
         Policy {
-            scale: match &spec.mode {
-                Some(Mode::Replicated(mode)) => Scale::Replicas(mode.replicas),
-                Some(Mode::ReplicatedJob(_)) => Scale::Job,
-                _ => Scale::Global,
-            },
-            label: Affinity::labelled(spec),
+            scale,
+            label,
             cluster_default: Affinity::of_cluster(cluster),
             stack: stack.cloned(),
+            is_one_off: never_restarts && label.is_none() && matches!(scale, Scale::Replicas(_)),
+            shared_paths,
         }
+    }
+
+    /// Returns the policy that would apply if a replicated service were scaled to one replica.
+    pub fn with_one_replica(mut self) -> Policy {
+        if let Scale::Replicas(count) = &mut self.scale {
+            *count = 1;
+        }
+        self
+    }
+
+    /// Returns false for a directory that every node has. The label `require` overrides that.
+    pub(crate) fn is_local(&self, volume: &str) -> bool {
+        let mut shared = self.shared_paths.iter();
+        self.label == Some(Affinity::Require)
+            || !shared.any(|path| Path::new(volume).starts_with(path))
     }
 
     pub(crate) fn affinity(&self) -> Affinity {
@@ -115,7 +148,8 @@ impl Policy {
     }
 }
 
-/// The local volumes that the task of one slot mounts, with templates expanded.
+/// The local volumes that the task of one slot mounts, with templates expanded. A host directory is
+/// listed under its path.
 #[derive(Debug, Clone)]
 pub(crate) struct Replica {
     /// The service's name. Unlike the ID, it stays the same if the service is removed and
@@ -124,8 +158,11 @@ pub(crate) struct Replica {
     pub slot: u64,
     pub writable: Vec<String>,
     pub read_only: Vec<String>,
-    /// Whether the name of a writable volume depends on the slot.
-    pub has_slot_volume: bool,
+    /// The writable volumes whose names depend on the slot.
+    per_slot: Vec<String>,
+    /// The writable volumes that have a driver or options. They get no home, but keep the one that
+    /// they had before; see [`options`](super::options).
+    pub with_options: Vec<String>,
     pub constraints: Vec<String>,
 }
 
@@ -167,7 +204,9 @@ impl Replica {
 
     fn new(service_id: &str, service: &Annotations, spec: &TaskSpec, slot: u64) -> Option<Replica> {
         let mounts = tracked_mounts(spec.container());
-        if mounts.is_empty() {
+        let mut configured = configured_mounts(spec);
+        configured.retain(|mount| !mount.readonly);
+        if mounts.is_empty() && configured.is_empty() {
             return None;
         }
         #[cfg(test)]
@@ -175,15 +214,18 @@ impl Replica {
 
         // Expand the volume names for the next replica number too. A name that differs there
         // belongs to a per-replica volume.
-        let names = expand(&mounts, service_id, service, slot);
-        let names_of_next_slot = expand(&mounts, service_id, service, slot.wrapping_add(1));
+        let sources: Vec<Source<'_>> = mounts.iter().map(|mount| Source::of(mount)).collect();
+        let names = expand(&sources, service_id, service, slot);
+        let names_of_next_slot = expand(&sources, service_id, service, slot.wrapping_add(1));
+        let with_options = expand(&Source::names(&configured), service_id, service, slot);
 
         let mut replica = Replica {
             service: service.name.clone(),
             slot,
             writable: Vec::new(),
             read_only: Vec::new(),
-            has_slot_volume: false,
+            per_slot: Vec::new(),
+            with_options: with_options.into_iter().flatten().collect(),
             constraints: spec.placement().constraints.clone(),
         };
         for ((mount, name), next) in mounts.iter().zip(names).zip(names_of_next_slot) {
@@ -192,13 +234,19 @@ impl Replica {
             };
             if mount.readonly {
                 replica.read_only.push(name);
-            } else {
-                replica.has_slot_volume |= next.as_ref() != Some(&name);
-                replica.writable.push(name);
+                continue;
             }
+            if next.as_ref() != Some(&name) {
+                replica.per_slot.push(name.clone());
+            }
+            replica.writable.push(name);
         }
 
-        let has_volumes = replica.volumes().next().is_some();
+        // A volume that is also mounted without its options counts as a local one.
+        let writable = &replica.writable;
+        replica.with_options.retain(|name| !writable.contains(name));
+
+        let has_volumes = replica.volumes().next().is_some() || !replica.with_options.is_empty();
         has_volumes.then_some(replica)
     }
 
@@ -210,6 +258,26 @@ impl Replica {
         self.writable.iter().any(|name| name == volume)
     }
 
+    /// Iterates over the writable volumes, without the directories that every node has.
+    pub(crate) fn local_writable<'a>(
+        &'a self,
+        policy: &'a Policy,
+    ) -> impl Iterator<Item = &'a String> {
+        self.writable.iter().filter(|name| policy.is_local(name))
+    }
+
+    /// Returns true if the replica writes to a local volume whose name depends on the slot.
+    pub(crate) fn has_slot_volume(&self, policy: &Policy) -> bool {
+        self.per_slot.iter().any(|name| policy.is_local(name))
+    }
+
+    /// Returns true if the replica is there to read another service's data. It may write its output
+    /// to a host directory, as a backup container does.
+    pub(crate) fn is_reader(&self) -> bool {
+        let has_named = |names: &[String]| names.iter().any(|name| !is_directory(name));
+        self.writable.is_empty() || (has_named(&self.read_only) && !has_named(&self.writable))
+    }
+
     /// Returns true if the replica should be tied to the node with its data. That tie then remains
     /// however the service is scaled.
     ///
@@ -218,8 +286,8 @@ impl Replica {
     /// their nodes only if a label asks for that.
     pub(crate) fn is_stateful(&self, policy: &Policy) -> bool {
         policy.is_recorded()
-            && !self.writable.is_empty()
-            && (policy.is_single() || self.has_slot_volume || policy.label.is_some())
+            && self.local_writable(policy).next().is_some()
+            && (policy.is_single() || self.has_slot_volume(policy) || policy.label.is_some())
     }
 
     /// Returns true if a constraint names a node by its ID or hostname.
@@ -229,23 +297,40 @@ impl Replica {
 }
 
 /// Returns true if the service's spec makes its tasks stateful.
-pub fn is_stateful(service: &Service, cluster: &Cluster) -> bool {
-    let replica = Replica::of_service(service, 1);
-    replica.is_some_and(|replica| replica.is_stateful(&Policy::new(service.spec(), cluster)))
+pub fn is_stateful(service: &Service, policy: &Policy) -> bool {
+    Replica::of_service(service, 1).is_some_and(|replica| replica.is_stateful(policy))
 }
 
-/// Returns true if the service is stateful, and no label, constraint or default of the cluster says
-/// whether its tasks may leave their data.
-pub fn lacks_setting(service: &Service, cluster: &Cluster) -> bool {
-    Affinity::of_cluster(cluster).is_none() && follows_default(service, cluster)
-}
-
-/// Returns true if the service is stateful, and neither a label nor a constraint says whether its
-/// tasks may leave their data.
-pub(crate) fn follows_default(service: &Service, cluster: &Cluster) -> bool {
-    Affinity::labelled(service.spec()).is_none()
-        && is_stateful(service, cluster)
+/// Returns true if the service is stateful and no one-off command, and neither a label nor a
+/// constraint says whether its tasks may leave their data.
+pub fn follows_default(service: &Service, policy: &Policy) -> bool {
+    policy.label.is_none()
+        && !policy.is_one_off
+        && is_stateful(service, policy)
         && !names_node(service.spec().task())
+}
+
+/// Returns true if the service waits for the node with its data only because that is the default.
+pub fn waits_by_default(service: &Service, policy: &Policy) -> bool {
+    policy.affinity() == Affinity::Require && follows_default(service, policy)
+}
+
+/// Returns true for a well-known [database server](servers) of which each task has data of its own.
+pub(crate) fn is_database(spec: &ServiceSpec) -> bool {
+    let container = spec.task().container();
+    if !servers::is_server(container) || Affinity::is_waived(spec) {
+        return false;
+    }
+
+    let mut sources = container.mounts.iter().map(Source::of);
+    !matches!(spec.mode, Some(Mode::Replicated(mode)) if mode.replicas > 1)
+        || sources.any(|source| source.text().contains(".Slot"))
+}
+
+/// Returns true if an old task must stop before its successor starts, whatever the update order,
+/// because the two would write to the same data.
+pub(crate) fn allows_one_writer(spec: &ServiceSpec) -> bool {
+    Affinity::labelled(spec) == Some(Affinity::Require) || is_database(spec)
 }
 
 /// A rollout that starts a task before it stops the old one.
@@ -260,9 +345,7 @@ pub(crate) enum Overlap {
 impl Overlap {
     /// Returns whether updates, or else rollbacks, start a new task before they stop the old one.
     pub(crate) fn of(spec: &ServiceSpec) -> Option<Overlap> {
-        // With the label `swarmmanager.volume-affinity=require`, an old task always stops before
-        // its replacement starts.
-        if Affinity::labelled(spec) == Some(Affinity::Require) {
+        if allows_one_writer(spec) {
             return None;
         }
         match (spec.update().order(), spec.rollback().order()) {
@@ -275,10 +358,11 @@ impl Overlap {
 
 /// Returns true for a replicated service that writes to local volumes, and whose placement
 /// considers which nodes hold them, if only to break ties.
-pub fn has_affinity(service: &Service, cluster: &Cluster) -> bool {
+pub fn has_affinity(service: &Service, policy: &Policy) -> bool {
+    let has_data = |replica: Replica| replica.local_writable(policy).next().is_some();
     task::is_replicated(service)
-        && Affinity::effective(service.spec(), cluster) != Affinity::None
-        && Replica::of_service(service, 1).is_some_and(|replica| !replica.writable.is_empty())
+        && policy.is_recorded()
+        && Replica::of_service(service, 1).is_some_and(has_data)
 }
 
 /// Returns true if a constraint names a node by its ID or hostname.
@@ -336,26 +420,6 @@ pub(crate) fn data_mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
         .filter(|mount| task::holds_data(mount))
 }
 
-/// Returns the path on the host that a mount shows: the source of a bind mount, or the device of a
-/// local volume with the option `o: bind`.
-pub(crate) fn host_path(mount: &Mount) -> Option<&str> {
-    if mount.r#type() == MountType::Bind {
-        return Some(&mount.source);
-    }
-
-    let driver = mount.volume_options().driver_config();
-    let mut flags = driver.options.get("o")?.split(',');
-    let is_bound = matches!(driver.name.as_str(), "" | "local")
-        && flags.any(|flag| matches!(flag, "bind" | "rbind"));
-    let device = driver.options.get("device")?;
-    is_bound.then_some(device)
-}
-
-/// Iterates over the [host paths](host_path) in which a task keeps data.
-pub(crate) fn data_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
-    data_mounts(spec).filter_map(host_path)
-}
-
 /// Returns true if the template `old` writes to a volume or a host directory that `new` does not
 /// write to. A stop-first update then stops the old task at once. A bind mount that only changes
 /// its host path is exempt, so that a mistyped path causes no outage. So is a cluster volume, whose
@@ -370,16 +434,41 @@ pub(crate) fn gives_up_data(old: &TaskSpec, new: &TaskSpec) -> bool {
     })
 }
 
-/// Returns the mounts of local volumes that can tie a task to a node, writable ones first.
-fn tracked_mounts(container: &ContainerSpec) -> Vec<&Mount> {
+/// Returns the mounts that can tie a task to a node, writable ones first.
+pub(super) fn tracked_mounts(container: &ContainerSpec) -> Vec<&Mount> {
     let mut mounts: Vec<&Mount> = container
         .mounts
         .iter()
-        .filter(|mount| is_local_volume(mount))
+        .filter(|mount| is_local_volume(mount) || is_data_directory(mount))
         .collect();
-    mounts.sort_by_key(|mount| mount.readonly);
+    mounts.sort_by_key(|mount| (mount.readonly, !is_local_volume(mount)));
     mounts.truncate(VOLUMES_PER_TASK_MAX);
     mounts
+}
+
+/// Returns each mount that can tie a service's first replica to a node, with its recorded name.
+pub(crate) fn named_mounts(service: &Service) -> Vec<(String, &Mount)> {
+    let spec = service.spec();
+    let mounts = tracked_mounts(spec.task().container());
+    let sources: Vec<Source<'_>> = mounts.iter().map(|mount| Source::of(mount)).collect();
+    let names = expand(&sources, &service.id, spec.annotations(), 1);
+    let pairs = names.into_iter().zip(mounts);
+    pairs
+        .filter_map(|(name, mount)| Some((name?, mount)))
+        .collect()
+}
+
+pub(super) fn named_volumes(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
+    let mounts = spec.container().mounts.iter();
+    mounts.filter(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty())
+}
+
+/// Returns the mounts of named volumes that have options, or another driver than `local`.
+pub(super) fn configured_mounts(spec: &TaskSpec) -> Vec<&Mount> {
+    named_volumes(spec)
+        .filter(|mount| !is_local_volume(mount))
+        .take(VOLUMES_PER_TASK_MAX)
+        .collect()
 }
 
 /// Returns true if expanding the templates in the names of the local volumes exceeds the work
@@ -389,40 +478,64 @@ pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> 
     let mounts = tracked_mounts(container);
     let has_failed = mounts
         .iter()
-        .any(|mount| expander.expand(&mount.source).is_err());
+        .any(|mount| expander.expand(Source::of(mount).text()).is_err());
     has_failed && expander.is_exhausted()
 }
 
-/// Returns the name of each mount's volume. A name that depends on the node or on the task's ID is
-/// `None`, because a replacement would not use it. So is a name beyond [`NAMES_WORK_MAX`], which
-/// Docker or an earlier version may have stored.
+/// The place of a mount's data, as a spec gives it. It may have templates.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    Volume(&'a str),
+    Directory(&'a str),
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn of(mount: &'a Mount) -> Source<'a> {
+        host_path(mount).map_or(Source::Volume(&mount.source), Source::Directory)
+    }
+
+    /// Returns the names of volumes, even of those that only show a host directory.
+    pub(super) fn names(mounts: &[&'a Mount]) -> Vec<Source<'a>> {
+        let names = mounts.iter().map(|mount| Source::Volume(&mount.source));
+        names.collect()
+    }
+
+    fn text(self) -> &'a str {
+        match self {
+            Source::Volume(text) | Source::Directory(text) => text,
+        }
+    }
+
+    /// Returns the recorded name for this source's `expanded` text, if an Engine could mount that.
+    fn name(self, expanded: String) -> Option<String> {
+        match self {
+            Source::Volume(_) => is_valid_name(&expanded).then_some(expanded),
+            Source::Directory(_) => directories::name_of(&expanded),
+        }
+    }
+}
+
+/// Returns the name under which each source is recorded. A name that depends on the node or on the
+/// task's ID is `None`, because a replacement would not use it. So is a name beyond
+/// [`NAMES_WORK_MAX`], which Docker or an earlier version may have stored.
 pub(super) fn expand(
-    mounts: &[&Mount],
+    sources: &[Source<'_>],
     service_id: &str,
     service: &Annotations,
     slot: u64,
 ) -> Vec<Option<String>> {
-    let sources = mounts.iter().map(|mount| &mount.source);
-
-    // Fast path: plain names and `{{.Task.Slot}}` need no template parser. Any other template
-    // leaves braces in the name, which makes it invalid and leads to the slow path.
+    // Fast path: plain names and `{{.Task.Slot}}` need no template parser.
     let task_slot = slot.to_string();
-    let substituted: Vec<Option<String>> = sources
-        .clone()
-        .map(|source| {
-            if is_valid_name(source) {
-                return Some(source.clone());
-            }
-            let name = source.replace("{{.Task.Slot}}", &task_slot);
-            Some(name).filter(|name| is_valid_name(name))
-        })
-        .collect();
-    if substituted.iter().all(Option::is_some) {
-        return substituted;
+    let substitute = |source: &Source<'_>| {
+        let text = source.text().replace("{{.Task.Slot}}", &task_slot);
+        (!text.contains('{')).then(|| source.name(text))
+    };
+    if let Some(names) = sources.iter().map(substitute).collect() {
+        return names;
     }
 
-    // Expand the values that vary between tasks to `?`, so that a name which uses them is invalid.
-    let varying = || "?".to_owned();
+    // Expand the values that vary between tasks to NUL, so that a name which uses them is invalid.
+    let varying = || "\0".to_owned();
     let context = Context {
         service_id: service_id.to_owned(),
         service_name: service.name.clone(),
@@ -437,10 +550,8 @@ pub(super) fn expand(
     };
 
     let mut expander = Expander::new(&context).with_budget(NAMES_WORK_MAX);
-    let names = sources.map(|source| expander.expand(source).ok().flatten());
-    names
-        .map(|name| name.filter(|name| is_valid_name(name)))
-        .collect()
+    let name = |source: &Source<'_>| source.name(expander.expand(source.text()).ok().flatten()?);
+    sources.iter().map(name).collect()
 }
 
 /// Returns true for a named volume of the `local` driver. A volume with driver options does not
@@ -505,6 +616,26 @@ mod tests {
             too_long.as_str(),
         ] {
             assert!(names(source).is_empty(), "{source}");
+        }
+    }
+
+    #[test]
+    fn host_directory_counts_under_its_path() {
+        let names = |source: &str, target: &str| {
+            local_volumes(&task(source, |mount| {
+                mount.set_type(MountType::Bind);
+                mount.target = target.to_owned();
+            }))
+        };
+        assert_eq!(names("/srv/db/", "/data"), ["/srv/db"]);
+        assert_eq!(names("/srv/{{.Task.Slot}}", "/data"), ["/srv/3"]);
+        assert_eq!(names("/srv/{{.Service.Name}}", "/data"), ["/srv/db"]);
+        for (source, target) in [
+            ("/srv/{{.Node.Hostname}}", "/data"),
+            ("/srv/nginx.conf", "/etc/nginx/nginx.conf"),
+            ("/var/run/docker.sock", "/docker"),
+        ] {
+            assert!(names(source, target).is_empty(), "{source}");
         }
     }
 

@@ -5,19 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::copy::{DataCopy, Role, Since};
 use super::spec::{Policy, Replica};
-use crate::api::admin::LocalVolume;
+use crate::api::admin::{LocalVolume, SharedDirectories, VolumeCopy};
 use crate::api::types::Service;
 use crate::services::model::cluster::default_cluster;
-use crate::storage::{Query, ReadTx, Source, StoreError, Tx};
+use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 
 /// Maximum number of nodes that are recorded as having one replica's data in a volume. Beyond that,
 /// the newest ones and the oldest one are kept.
 const COPIES_PER_SERVICE_MAX: usize = 8;
 
+/// Number of copies of removed services that one record keeps, beside the last copy on each node.
+const REMOVED_COPIES_MAX: usize = 8;
+
 /// Returns a service's volume affinity settings, including the cluster's default.
 pub(crate) fn policy(source: &impl Source, service: &Service) -> Result<Policy, StoreError> {
     let cluster = default_cluster(source)?.unwrap_or_default();
-    Ok(Policy::new(service.spec(), &cluster))
+    let name = &service.spec().annotations().name;
+    let shared = source.record_or_default::<SharedDirectories>(name)?;
+    Ok(Policy::new(service.spec(), &cluster, shared.paths))
 }
 
 /// Returns the record of a volume and slot, or an empty record if none is stored.
@@ -102,6 +107,60 @@ pub(crate) fn set_copies(
     true
 }
 
+/// Drops the copies of removed services beyond [`REMOVED_COPIES_MAX`]. A launcher that makes a
+/// service for each run would otherwise fill the record.
+///
+/// Hints and the copies of one-off commands go first, and the oldest of them first. The last copy on
+/// a node stays, and so does the last home there, so that a new service still finds that data.
+pub(super) fn trim_removed(
+    source: &impl Source,
+    volume: &mut LocalVolume,
+) -> Result<(), StoreError> {
+    if volume.copies.len() <= REMOVED_COPIES_MAX {
+        return Ok(());
+    }
+    let is_home = |copy: &VolumeCopy| !copy.is_hint && !copy.is_one_off;
+
+    let mut removed = Vec::new();
+    for copies in volume.copies.chunk_by(|a, b| a.service == b.service) {
+        if source.count::<Service>(By::Name(copies[0].service.clone()))? == 0 {
+            removed.push(copies);
+        }
+    }
+    removed.sort_by_key(|copies| copies.iter().any(is_home));
+
+    // Count the copies by node ID, and by whether they are homes.
+    let mut counts: BTreeMap<(&str, bool), usize> = BTreeMap::new();
+    for copy in &volume.copies {
+        *counts.entry((&copy.node_id, is_home(copy))).or_default() += 1;
+    }
+
+    // A service's copies go together, or an older one would become its current one.
+    let mut remaining: usize = removed.iter().map(|copies| copies.len()).sum();
+    let mut dropped = BTreeSet::new();
+    for copies in removed {
+        let is_needless = |copy: &VolumeCopy| {
+            let count = |of_homes| counts.get(&(copy.node_id.as_str(), of_homes)).copied();
+            let others = count(false).filter(|_| !is_home(copy));
+            count(true).unwrap_or(0) + others.unwrap_or(0) > 1
+        };
+        if remaining <= REMOVED_COPIES_MAX || !copies.iter().all(is_needless) {
+            continue;
+        }
+        for copy in copies {
+            let count = counts.entry((&copy.node_id, is_home(copy)));
+            count.and_modify(|count| *count -= 1);
+        }
+        remaining -= copies.len();
+        dropped.insert(copies[0].service.clone());
+    }
+
+    volume
+        .copies
+        .retain(|copy| !dropped.contains(&copy.service));
+    Ok(())
+}
+
 /// Returns the records for which `matches` is true, sorted by name and slot.
 pub(crate) fn list(
     view: &ReadTx,
@@ -155,7 +214,11 @@ pub(crate) fn slots_with_data(
     service: &Service,
 ) -> Result<BTreeMap<u64, SlotData>, StoreError> {
     let mut slots = BTreeMap::new();
-    if Replica::of_service(service, 1).is_none() || !policy(view, service)?.is_recorded() {
+    if Replica::of_service(service, 1).is_none() {
+        return Ok(slots);
+    }
+    let policy = policy(view, service)?;
+    if !policy.is_recorded() {
         return Ok(slots);
     }
 
@@ -164,6 +227,7 @@ pub(crate) fn slots_with_data(
         if let Some(copy) = copies_of(&volume, name).first()
             && let Some(replica) = Replica::of_service(service, volume.slot)
             && replica.writes(&volume.name)
+            && policy.is_local(&volume.name)
         {
             let data = SlotData::of(copy);
             let strongest = slots.entry(volume.slot).or_insert(data);

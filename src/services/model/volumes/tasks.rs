@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::copy::{DataCopy, FirstTask, Role, Since};
+use super::copy::{DataCopy, FirstTask, Role, Since, has_home};
 use super::decision::{Decision, Facts, decide};
 use super::pin;
 use super::spec::{Affinity, Policy, Replica, Scale};
 use super::stored;
 use crate::api::admin::{LocalVolume, RestoredNode, VolumePin};
-use crate::api::naming::node_display_name;
+use crate::api::naming::{is_directory, node_display_name};
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
@@ -25,7 +25,8 @@ use crate::storage::{By, Source, StoreError, Tx};
 
 /// Number of data locations at which a volume's record counts as full, so that a volume that every
 /// service mounts does not outgrow a raft log entry. A full record accepts another service only for
-/// a stateful replica, and only if it is the smallest record among that replica's volumes.
+/// a stateful replica, and only if it is the smallest record among that replica's volumes. It
+/// accepts a one-off command only on a node that it does not list yet.
 const CROWDED_COPIES: usize = 32;
 
 /// The beginning of an Engine's error for a container whose process it could not create.
@@ -207,20 +208,22 @@ pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
 }
 
 /// Returns true if the records need no change for a task that runs on the node. Some of the task's
-/// volumes may be unrecorded, because an operator has released them or their records are full.
+/// volumes may be unrecorded, because an operator has released them or their records are full. But a
+/// directory gets its home even beside a volume that an earlier version has recorded.
 pub(super) fn is_recorded(facts: &Facts<'_>, node_id: &str) -> bool {
     let is_stateful = facts.replica.is_stateful(facts.policy);
-    let mut current = facts
-        .copies
-        .iter()
-        .filter_map(|(_, copies)| copies.first())
-        .peekable();
-    current.peek().is_some()
-        && current.all(|copy| {
+    let is_current = |(volume, copies): &(&str, Cow<'_, [DataCopy]>)| match copies.first() {
+        Some(copy) => {
             copy.node_id == node_id
                 && copy.since != Since::Retired
                 && !(copy.is_hint() && is_stateful)
-        })
+        }
+        None => !(is_stateful && is_directory(volume)),
+    };
+
+    let has_any = facts.copies.iter().any(|(_, copies)| !copies.is_empty());
+    let needs_none = facts.replica.local_writable(facts.policy).next().is_none();
+    (has_any || needs_none) && facts.copies.iter().all(is_current)
 }
 
 /// Updates the volume records for a task status that an agent has reported.
@@ -398,8 +401,9 @@ pub(crate) fn set_home(
     replica: &Replica,
     node_id: &str,
 ) -> Result<(), StoreError> {
-    let home = new_home(tx, replica, &stored::policy(&*tx, service)?, node_id)?;
-    for name in &replica.writable {
+    let policy = stored::policy(&*tx, service)?;
+    let home = new_home(tx, replica, &policy, node_id)?;
+    for name in replica.local_writable(&policy) {
         let mut volume = stored::get(&*tx, name, replica.slot)?;
         let mut copies = stored::copies_of(&volume, &replica.service);
         if let Some(left) = copies.first_mut() {
@@ -433,15 +437,17 @@ fn new_home(
         node_id: node_id.to_owned(),
         hostname: node.as_deref().map(node_display_name).unwrap_or_default(),
         stack: policy.stack.clone().unwrap_or_default(),
+        is_one_off: policy.is_one_off,
         role: Role::Home,
         since: Since::Version(tx.stamp().version),
         first_task: None,
     })
 }
 
-/// Returns a task's local volumes, if it writes to at least one and is a replica or a job's task.
+/// Returns a task's volumes, if it writes to at least one and is a replica or a job's task.
 fn writer(task: &Task) -> Option<Replica> {
-    Replica::of_task(task).filter(|replica| !replica.writable.is_empty())
+    let replica = Replica::of_task(task)?;
+    (!replica.writable.is_empty() || !replica.with_options.is_empty()).then_some(replica)
 }
 
 /// The occasion on which a task's node is recorded: the task is being told to start (`Start`), or
@@ -475,11 +481,20 @@ impl Slot {
             return Ok(None);
         }
 
-        let volumes = replica
-            .writable
-            .iter()
+        let mut volumes = replica
+            .local_writable(&policy)
             .map(|name| stored::get(source, name, task.slot))
             .collect::<Result<Vec<_>, _>>()?;
+        for name in &replica.with_options {
+            let volume = stored::get(source, name, task.slot)?;
+            if has_home(&stored::copies_of(&volume, &replica.service)) {
+                volumes.push(volume);
+            }
+        }
+        if volumes.is_empty() {
+            return Ok(None);
+        }
+
         let mut slot = Slot {
             replica,
             policy,
@@ -534,7 +549,7 @@ impl Slot {
         if !self.replica.is_stateful(&self.policy) {
             return Ok(false);
         }
-        if self.replica.has_slot_volume || self.policy.label.is_some() {
+        if self.replica.has_slot_volume(&self.policy) || self.policy.label.is_some() {
             return Ok(true);
         }
 
@@ -557,9 +572,21 @@ impl Slot {
         self.volumes.sort_by_key(|volume| volume.copies.len());
         for (position, volume) in self.volumes.iter_mut().enumerate() {
             let copies = stored::copies_of(volume, &new.service);
-            let is_optional = copies.is_empty() && (new.is_hint() || position > 0);
-            if is_optional && volume.copies.len() >= CROWDED_COPIES {
-                continue;
+            if copies.is_empty() {
+                stored::trim_removed(&*tx, volume)?;
+                let has_node = volume.copies.iter().any(|it| it.node_id == new.node_id);
+                let is_optional = new.is_hint() || position > 0 || (new.is_one_off && has_node);
+                if is_optional && volume.copies.len() >= CROWDED_COPIES {
+                    continue;
+                }
+            }
+
+            // On any other node than its home, a volume gets the options of the spec. They usually
+            // describe shared storage, so the tie ends.
+            let mut new = new.clone();
+            let is_away = copies.first().is_some_and(|it| it.node_id != new.node_id);
+            if is_away && self.replica.with_options.contains(&volume.name) {
+                new.role = Role::Hint;
             }
 
             let spent = spent_first_task(tx, &copies, &new.node_id)?;

@@ -170,11 +170,11 @@ impl<'a> Waits<'a> {
             let service = task.service_annotations().name.clone();
             remedies.push(Remedy::Explain { service });
         }
-        if let Cause::Home(home, _) = &cause
-            && old.is_none()
-            && !diagnosis::is_under_maintenance(self.homes()?, home)
-        {
-            remedies.extend(diagnosis::leave(editable, home));
+        if let Cause::Home(home, _) = &cause {
+            remedies.extend(diagnosis::declare_shared(editable, home));
+            if old.is_none() && !diagnosis::is_under_maintenance(self.homes()?, home) {
+                remedies.extend(diagnosis::leave(editable, home));
+            }
         }
 
         // A replica that waits for its data causes no outage if the disruption budget can spare it.

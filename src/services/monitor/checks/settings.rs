@@ -68,18 +68,6 @@ pub(super) fn check_ignored_labels(checks: &mut Checks<'_>) {
 /// Reports the stateful services that have no affinity label, and so follow the cluster's default.
 pub(super) fn check_defaults(checks: &mut Checks<'_>) {
     let services = checks.facts.workload.services.values();
-    let names = format_names(
-        services
-            .clone()
-            .filter(|service| service.data.is_unprotected),
-    );
-    if !names.is_empty() {
-        let message =
-            format!("these services start on an empty volume if their node is down: {names}");
-        let fix = [Remedy::RequireByDefault];
-        checks.add(Kind::VolumeUnprotected, Warning, CLUSTER, message, fix);
-    }
-
     let names = format_names(services.filter(|service| service.data.waits_by_default));
     if !names.is_empty() {
         let message =

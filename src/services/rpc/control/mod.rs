@@ -59,6 +59,7 @@ use crate::identity::auth::actor;
 use crate::runtime::blocking;
 use crate::services::controllers::allocator::Allocator;
 use crate::services::model::history::record;
+use crate::services::model::volumes::shares::{Probe, THIS_HOST};
 use crate::services::plugins::Plugins;
 use crate::services::server::old_hosts::OldHosts;
 use crate::storage::{By, ProposeError, ReadTx, Source, Store, StoreObject, Tx};
@@ -101,6 +102,8 @@ pub struct ControlOptions {
     pub scans_max: usize,
     /// Whether Docker Engines may be promoted to managers.
     pub allow_engine_managers: bool,
+    /// The function that finds which of a service's host directories are on network storage.
+    pub share_probe: Probe,
 }
 
 impl Default for ControlOptions {
@@ -110,6 +113,7 @@ impl Default for ControlOptions {
             list_bytes_max: 256 * 1_048_576,
             scans_max: 4,
             allow_engine_managers: false,
+            share_probe: THIS_HOST,
         }
     }
 }

@@ -36,7 +36,7 @@ use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::task::{self, RUNNING};
 use crate::api::time;
-use crate::api::types::{Cluster, Node, Service, Task};
+use crate::api::types::{Node, Service, Task};
 use crate::services::controllers::scheduler::rebalance::MovableTasks;
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::csi::claims::claims;
@@ -45,7 +45,8 @@ use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::slot::{self, Input, Request};
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::decision::Decision;
-use crate::services::model::volumes::spec::is_stateful;
+use crate::services::model::volumes::spec::{Policy, is_stateful};
+use crate::services::model::volumes::stored;
 use crate::services::rpc::control::{ControlResult, fetch};
 use crate::storage::{By, ReadTx, Store};
 
@@ -101,14 +102,14 @@ pub(super) fn plan(
     request: &RebalanceRequest,
 ) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
     let factory = context.factory()?;
-    let cluster = factory.cluster.clone().unwrap_or_default();
     let mut response = RebalanceResponse::default();
 
     // Rules 1 to 3: the tasks that may move.
     let mut candidates: BTreeMap<String, Candidate> = BTreeMap::new();
     let mut movable = Vec::new();
     for service in requested_services(context.view, &request.service_ids)? {
-        if let Some(reason) = skip_reason(&service, &cluster) {
+        let policy = stored::policy(context.view, &service)?;
+        if let Some(reason) = skip_reason(&service, &policy) {
             let name = &service.spec().annotations().name;
             response.notes.push(format!("skipping {name}: {reason}"));
             continue;
@@ -189,12 +190,12 @@ fn node_name(view: &ReadTx, id: &str) -> ControlResult<String> {
 }
 
 /// Returns the reason why rules 1 to 3 exclude a whole service, if they do.
-fn skip_reason(service: &Service, cluster: &Cluster) -> Option<&'static str> {
+fn skip_reason(service: &Service, policy: &Policy) -> Option<&'static str> {
     if !task::is_replicated(service) {
         Some("only the tasks of replicated services can move")
     } else if has_unfinished_update(service) {
         Some("its update is not complete")
-    } else if is_stateful(service, cluster) {
+    } else if is_stateful(service, policy) {
         Some("the data in its local volumes would stay behind")
     } else if !claims(service.spec().task()).is_empty() {
         Some("it mounts cluster volumes")

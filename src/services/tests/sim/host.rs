@@ -122,7 +122,8 @@ pub(super) struct VolumeMount {
 pub(super) fn volume_mounts(spec: &TaskSpec, slot: u64) -> Vec<VolumeMount> {
     let mounts = spec.container().mounts.iter();
     mounts
-        .filter(|mount| mount.r#type == mount::Type::Volume as i32)
+        .filter(|mount| matches!(mount.r#type(), mount::Type::Volume | mount::Type::Bind))
+        .filter(|mount| !mount.source.ends_with(".sock"))
         .map(|mount| VolumeMount {
             name: mount.source.replace(SLOT_TEMPLATE, &slot.to_string()),
             is_writable: !mount.readonly,

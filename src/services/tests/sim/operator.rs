@@ -26,11 +26,11 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
-    Cluster, ClusterSpec, ContainerSpec, CreateServiceRequest, Node, NodeSpec, RemoveNodeRequest,
-    RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec, UpdateNodeRequest,
-    UpdateServiceRequest,
+    Cluster, ClusterSpec, ContainerSpec, CreateServiceRequest, Node, NodeRole, NodeSpec,
+    RemoveNodeRequest, RemoveServiceRequest, RemoveTaskRequest, Service, ServiceSpec,
+    UpdateNodeRequest, UpdateServiceRequest,
 };
-use crate::storage::Tx;
+use crate::storage::{StoreError, Tx};
 
 /// Number of attempts at an update, which fails if the leader changes the object at the same time.
 const ATTEMPTS: usize = 5;
@@ -310,6 +310,20 @@ impl Operator<'_> {
     }
 
     /// Updates a node as `docker node update` does.
+    /// Sets the role that constraints see. The simulation has no raft group for a manager to join.
+    pub(super) async fn set_role(self, id: &str, role: NodeRole) -> Result<()> {
+        let set = |tx: &mut Tx| -> Result<(), StoreError> {
+            if let Some(node) = tx.get::<Node>(id)? {
+                let mut node = Node::clone(&node);
+                node.set_role(role);
+                tx.update(node)?;
+            }
+            Ok(())
+        };
+        let written = self.0.managers.store.update(set).await;
+        written.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
     pub(super) async fn update_node(self, id: &str, change: impl Fn(&mut NodeSpec)) -> Result<()> {
         let attempt = async || -> Result<()> {
             let node = self.node(id)?;

@@ -396,6 +396,41 @@ const TURNS: Theme = Theme {
     ending: "check",
 };
 
+/// Data in host directories, databases that ask for start-first, and constraints on roles.
+const HOST_DATA: Theme = Theme {
+    prelude: "role n1 manager",
+    services: &[
+        ("db", "bind=var/lib/postgresql order=start-first"),
+        (
+            "db",
+            "volume='data:/var/lib/postgresql/data' order=start-first {|role=worker}",
+        ),
+        ("files", "bind=srv {||affinity=require|affinity=prefer}"),
+        ("shop", "bind=media {|volume=assets} {|role=manager}"),
+        ("web", "replicas={2|3} bind=uploads"),
+        ("dump", "mode=1/1 every=30 bind=srv {||role=manager}"),
+    ],
+    service_count: 1..=3,
+    events: &[
+        "update $service {image=v1|image=v2|env=a|env=b}",
+        "update $service image=$bad then {rollback $service|update $service image=v3}",
+        "force $service; wait {5ms|200ms|1s}; {fail-over 1s|interrupt 1|crash $service|drain $node}",
+        "update $service role={manager|worker} then {|update $service on=any|rollback $service}",
+        "update $service on=$node then {|update $service on=any|update $service role=manager}",
+        "role $node manager then role $node worker",
+        "update $service replicas={0|2} then update $service replicas=1",
+        "remove $service then {restore $service|$deploy|$deploy role=manager}",
+        "{crash|exit} $service",
+        "{drain|force-drain|start-first-drain|docker-drain|pause} $node then activate $node",
+        "{unplug|power-off|shut-down} $node; wait {3s|25s|150s} then plug-in $node; boot $node",
+        "destroy $node; wait 25s; {|remove-node $node}; join $new then {|replace-node $node $new}",
+        "join $new; wait 3s; rebalance",
+        "release '/srv' {|node=$node}",
+        "fail-over {0s|2s|40s}",
+    ],
+    ending: "check",
+};
+
 /// The last backup is taken at any moment, also in the middle of a deploy.
 const BACKUPS: Theme = Theme {
     prelude: "backup create",
@@ -733,6 +768,12 @@ mod counted {
     fn rules_hold_for_turns() {
         let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 4));
         run_seeds(&TURNS, seeds);
+    }
+
+    #[test]
+    fn rules_hold_for_host_data() {
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 2));
+        run_seeds(&HOST_DATA, seeds);
     }
 
     #[test]

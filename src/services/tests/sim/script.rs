@@ -38,6 +38,7 @@
 //! | `await-drain NODE` | waits as `swarmctl node drain --wait` does, and prints the status |
 //! | `rebalance` | begins the first moves of `swarmctl service rebalance` |
 //! | `zone NODE ZONE` | sets the node's label `zone` |
+//! | `role NODE ROLE` | gives the node a role, which only constraints see |
 //! | `replace-node OLD NEW`, `release VOLUME [node=NODE]` | gives up data |
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
@@ -82,8 +83,8 @@ use crate::api::naming::STACK_LABEL;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{
-    ClusterSpec, Mount, Network, NetworkAttachmentConfig, NodeSpec, Platform, PortConfig, Service,
-    ServiceSpec, Task, TaskState, mount,
+    ClusterSpec, Mount, Network, NetworkAttachmentConfig, NodeRole, NodeSpec, Platform, PortConfig,
+    Service, ServiceSpec, Task, TaskState, mount,
 };
 use crate::services::testutil::START_UNIX_SECS;
 use crate::services::testutil::objects::{self, parse_duration, set_service_key};
@@ -524,6 +525,11 @@ async fn send_request(
             };
             operator.update_node(name, set_zone).await?;
         }
+        "role" => {
+            let role = NodeRole::from_str_name(&word(args)?.to_uppercase());
+            let role = role.ok_or_else(|| Status::invalid_argument("unknown role"))?;
+            operator.set_role(name, role).await?;
+        }
         "remove-node" => operator.remove_node(name).await?,
         "restore-node" => operator.restore_node(name).await?,
         "replace-node" => operator.replace_node(name, word(args)?).await?,
@@ -651,7 +657,7 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
             // As `docker service update` does.
             mounts.sort_by(|a, b| a.source.cmp(&b.source));
         }
-        "on" | "not-on" | "zone" => {
+        "on" | "not-on" | "zone" | "role" => {
             let placement = spec
                 .task
                 .get_or_insert_default()
@@ -661,6 +667,7 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
                 ("on", "any") => Vec::new(),
                 ("on", _) => vec![format!("node.hostname=={value}")],
                 ("not-on", _) => vec![format!("node.hostname!={value}")],
+                ("role", _) => vec![format!("node.role=={value}")],
                 _ => vec![format!("node.labels.zone=={value}")],
             };
         }

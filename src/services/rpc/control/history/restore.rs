@@ -22,7 +22,7 @@ use crate::services::model::registries::{find_login, registry_of};
 use crate::services::model::volumes::diagnosis;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
-use crate::services::model::volumes::{decision, pin, tasks};
+use crate::services::model::volumes::{decision, pin, shares, tasks};
 use crate::services::rpc::control::service::ports::PortClaim;
 use crate::services::rpc::control::service::update::ServiceUpdate;
 use crate::services::rpc::control::versions::{self, Versioned};
@@ -72,6 +72,8 @@ struct Target {
     /// The ID of the service with this name, or else a new one.
     id: String,
     ports: PortClaim,
+    /// The service's directories that this host has on network storage.
+    shared_paths: Vec<String>,
     /// The old versions of secrets and configs that the service used.
     versions: Vec<AnyObject>,
 }
@@ -179,6 +181,7 @@ impl ControlService {
         let mut id = ids::new_id();
         let mut versions = Vec::new();
         let mut endpoint = None;
+        let mut shared_paths = Vec::new();
         match &object {
             AnyObject::Network(_) => {
                 let host_subnets = self.members.host_subnets(&self.security).await;
@@ -186,6 +189,7 @@ impl ControlService {
             }
             AnyObject::Service(wanted) => {
                 endpoint = wanted.spec().endpoint.as_ref();
+                shared_paths = shares::find(wanted.spec(), self.options.share_probe).await;
                 let task = wanted.spec().task();
                 let is_used = |old: &&AnyObject| data_references(task).any(|id| id == old.id());
                 versions.extend(all_versions.iter().filter(is_used).cloned());
@@ -212,6 +216,7 @@ impl ControlService {
             may_update,
             id,
             ports,
+            shared_paths,
             versions,
         })
     }
@@ -489,7 +494,11 @@ impl Target {
 
         // Write through the ordinary create and update paths, so that all their rules apply.
         let id = self.id.clone();
+        shares::record(tx, &spec.annotations().name, &self.shared_paths)?;
         let Some(index) = existing.map(|service| service.version()) else {
+            if let Some(twin) = service::twins::of_spec(&*tx, id.clone(), spec.clone())? {
+                twin.admit()?;
+            }
             let created = service::create(tx, id, spec, &self.ports)?;
             pin::check_return(tx, &created)?;
             return Ok(Action::Create);

@@ -20,8 +20,8 @@ use prost_types::Timestamp;
 
 use crate::api::admin::drain_status::State;
 use crate::api::admin::{DrainNodeRequest, DrainNodeResponse, DrainRefusal, DrainStatus};
-use crate::api::labels::{AFFINITY_LABEL, MAX_UNAVAILABLE_LABEL};
-use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::labels::MAX_UNAVAILABLE_LABEL;
+use crate::api::naming::{describe_volumes, is_directory, node_display_name, short_task_name};
 use crate::api::network::trim_attachments;
 use crate::api::task::{self, PENDING};
 use crate::api::types::node_spec::Availability;
@@ -35,8 +35,8 @@ use crate::services::model::drain::{self, Options, status};
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::slot::Slot;
 use crate::services::model::tasks::lifecycle::{IdSource, TaskFactory};
-use crate::services::model::volumes::options;
-use crate::services::model::volumes::spec::{data_paths, local_volumes};
+use crate::services::model::volumes::spec::{Affinity, local_volumes};
+use crate::services::model::volumes::stored;
 use crate::services::rpc::control::error::ControlResult;
 use crate::services::rpc::control::{ControlService, fetch, required};
 use crate::storage::{By, ReadTx, Source, StoreError, Tx};
@@ -309,33 +309,25 @@ impl DrainCourse {
     }
 
     /// Names each replica that leaves its data behind. That is only a note if its service has asked
-    /// for it with a label, as a proxy or a cache does. Also names the volumes that only seem to be
-    /// on shared storage.
+    /// for it with a label, as a proxy or a cache does.
     fn warn_about_volumes(
         &mut self,
         view: &ReadTx,
         node: &Node,
         replicas: &[Arc<Task>],
     ) -> Result<(), StoreError> {
-        self.response.warnings = options::describe_drain(view, node)?;
-
         for task in replicas {
             if self.staying.contains_key(&task.id) {
                 continue;
             }
 
             let service = view.get::<Service>(&task.service_id)?.unwrap_or_default();
-            let labels = &service.spec().annotations().labels;
-            let affinity = labels.get(AFFINITY_LABEL).map(String::as_str);
-            let is_allowed = matches!(affinity, Some("prefer" | "none"));
-            for volume in local_volumes(task) {
-                self.name_left_data(task, node, &format!("volume {volume}"), is_allowed);
-            }
-
-            // A service with several replicas expects its directories on every node.
-            let is_on_every_node = task::replicas(&service) > 1;
-            for path in data_paths(task.spec()) {
-                self.name_left_data(task, node, path, is_allowed || is_on_every_node);
+            let policy = stored::policy(view, &service)?;
+            for volume in local_volumes(task).iter().filter(|it| policy.is_local(it)) {
+                // A service with several replicas expects its directories on every node.
+                let is_expected = Affinity::is_waived(service.spec())
+                    || (is_directory(volume) && task::replicas(&service) > 1);
+                self.name_left_data(task, node, &describe_volumes(&[volume]), is_expected);
             }
         }
 

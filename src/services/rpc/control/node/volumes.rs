@@ -9,7 +9,7 @@ use crate::api::admin::{
     AwaitedVolume, ForgetVolumeRequest, LocalVolume, PairEngineRequest, ReleaseVolumeRequest,
     ReleaseVolumeResponse, TransferVolumesRequest, TransferVolumesResponse,
 };
-use crate::api::naming::node_display_name;
+use crate::api::naming::{describe_volumes, is_directory, node_display_name};
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::volumes::copy::{DataCopy, Role, Since};
@@ -86,8 +86,9 @@ async fn release_local(
     let released = released.await?;
     if released.is_empty() {
         return Err(ControlError::FailedPrecondition(format!(
-            "cannot release volume {name}: running tasks use it; drain their nodes or scale their \
-             services to 0 first"
+            "cannot release {}: running tasks use it; drain their nodes or scale their services to \
+             0 first",
+            describe_volumes(&[name])
         )));
     }
     Ok(released)
@@ -120,14 +121,16 @@ pub(super) async fn transfer(
 }
 
 /// Gives an Engine that has joined again the copies of its former node, if it still has their
-/// volumes. A task whose volume is gone keeps waiting, because it would start empty.
+/// volumes. A task whose volume is gone keeps waiting, because it would start empty. The host is the
+/// same, so it still has its directories.
 pub(super) async fn inherit(
     control: &ControlService,
     request: PairEngineRequest,
 ) -> ControlResult<()> {
     let names = BTreeSet::from_iter(request.volume_names);
     let matches = move |volume: &LocalVolume, copy: &DataCopy| {
-        copy.node_id == request.former_engine_id && names.contains(&volume.name)
+        copy.node_id == request.former_engine_id
+            && (is_directory(&volume.name) || names.contains(&volume.name))
     };
     let keys = find(control, matches.clone()).await?;
     let edited = edit_all(control, keys, move |tx, volume, copy| {

@@ -2,9 +2,10 @@
 
 pub(super) mod ports;
 mod status;
+pub(crate) mod twins;
 pub(crate) mod update;
 mod warnings;
-pub(crate) mod writers;
+mod writers;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,11 +20,10 @@ use super::validate::release::check_volumes;
 use super::validate::{affinity, limits, service, variables};
 use super::versions::base_name;
 use super::{ControlService, fetch, required};
-use crate::api::admin::{CredentialVersion, StoredUpdates};
+use crate::api::admin::{CredentialVersion, SharedDirectories, StoredUpdates};
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
 use crate::api::release::{is_owned, selects_owned};
-use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
 use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
@@ -34,10 +34,12 @@ use crate::services::model::rollout::hold;
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::status::{set_hold, set_idle, set_run, show_if_stopped};
 use crate::services::model::rollout::stored::show_as_docker;
-use crate::services::model::volumes::pin;
+use crate::services::model::volumes::spec::data_mounts;
+use crate::services::model::volumes::{options, pin, shares};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
+use twins::Twin;
 
 impl ControlService {
     pub(super) async fn create_service(
@@ -49,12 +51,15 @@ impl ControlService {
         let id = ids::new_id();
         affinity::check(&id, &spec, None)?;
         variables::check_new_places(&spec, None)?;
+        let shared_paths = shares::find(&spec, self.options.share_probe).await;
+        let twin = self.find_twin(&id, &spec).await?;
 
         let control = self.clone();
         let write = async move {
             let endpoint = spec.endpoint.as_ref();
             let claim = claim_ports(control.ports.clone(), &id, endpoint).await?;
             let store = |tx: &mut Tx| -> ControlResult<Arc<Service>> {
+                shares::record(tx, &spec.annotations().name, &shared_paths)?;
                 let service = create(tx, id, spec, &claim)?;
                 check_not_revoked(tx, service.spec(), &ServiceSpec::default())?;
                 registries::record_credential(tx, &service, None)?;
@@ -65,7 +70,28 @@ impl ControlService {
         let service = self.write(write).await?;
 
         let message = |service| CreateServiceResponse { service };
-        Ok(warnings::respond(self, service, None, Rollback::None, message).await)
+        let write = warnings::Write::Create {
+            twin: twin.filter(|_| !self.is_plan),
+        };
+        Ok(warnings::respond(self, service, write, message).await)
+    }
+
+    /// Returns a service that runs the same program on the same data as a new one, or fails if that
+    /// must be prevented. The search reads many services, so it does not hold up a transaction.
+    async fn find_twin(&self, id: &str, spec: &ServiceSpec) -> ControlResult<Option<Twin>> {
+        if data_mounts(spec.task()).next().is_none() {
+            return Ok(None);
+        }
+
+        let store = self.store.clone();
+        let (id, spec) = (id.to_owned(), spec.clone());
+        let found = blocking(move || store.view(|view| twins::of_spec(view, id, spec))).await?;
+
+        // A limited client must learn nothing of another stack, whose volumes it cannot mount anyway.
+        let scope = self.actor.scope.as_ref();
+        let twin = found.filter(|twin| scope.is_none_or(|scope| scope.owns(twin.existing())));
+        twin.as_ref().map_or(Ok(()), Twin::admit)?;
+        Ok(twin)
     }
 
     pub(super) async fn get_service(
@@ -123,6 +149,7 @@ pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<(
         tx.delete::<Service>(&job.id)?;
     }
     pin::record_removal(tx, service)?;
+    tx.delete_record::<SharedDirectories>(&service.spec().annotations().name)?;
     tx.delete_record::<CredentialVersion>(&service.id)?;
     Ok(tx.delete_record::<StoredUpdates>(&service.id)?)
 }
@@ -223,6 +250,7 @@ pub(super) fn create(
 
     // These checks depend on other objects, so they must run in the transaction.
     check_volumes(tx, &service)?;
+    check_volume_options(tx, &service, None)?;
     let spec = service.spec();
     limits::check(tx, spec, None)?;
     check_networks(tx, spec)?;
@@ -240,6 +268,18 @@ pub(super) fn create(
             StoreError::NameConflict
         ))),
         result => Ok(result?),
+    }
+}
+
+/// Rejects a driver or options that the Engine with a volume's data would ignore.
+fn check_volume_options(
+    tx: &Tx,
+    service: &Service,
+    old: Option<&ServiceSpec>,
+) -> ControlResult<()> {
+    match options::obstacle(tx, service, old)? {
+        Some(reason) => Err(ControlError::precondition(reason)),
+        None => Ok(()),
     }
 }
 

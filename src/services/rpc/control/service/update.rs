@@ -14,7 +14,7 @@ use tonic::Response;
 use super::ports::PortClaim;
 use super::{
     check_added_networks, check_ingress_available, check_networks, check_not_revoked,
-    check_secrets_and_configs, claim_ports, missing_added_network, warnings,
+    check_secrets_and_configs, check_volume_options, claim_ports, missing_added_network, warnings,
 };
 use crate::api::change::ChangeKind;
 use crate::api::release::command;
@@ -28,8 +28,8 @@ use crate::services::model::restore;
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::status::{set_idle, start_run};
 use crate::services::model::rollout::{self, status};
-use crate::services::model::volumes::pin;
 use crate::services::model::volumes::tasks::before_new_spec;
+use crate::services::model::volumes::{pin, shares};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::validate::{affinity, limits, release, service, variables};
@@ -79,6 +79,8 @@ impl ControlService {
                 variables::check_new_places(new, stored_spec)?;
             }
 
+            let shared_paths = shares::find(new, control.options.share_probe).await;
+
             // Claim the ports before the transaction, because the port index may first have to load
             // all services.
             let claim =
@@ -87,6 +89,7 @@ impl ControlService {
                 .transact(|tx: &mut Tx| {
                     let is_rollback = change.rollback;
                     let old = tx.get::<Service>(&change.id)?;
+                    shares::record(tx, &change.spec.annotations().name, &shared_paths)?;
                     let service = update(tx, change, &claim)?;
                     // Only a rollback may bring back a removed secret.
                     if !is_rollback && let Some(old) = old {
@@ -100,7 +103,8 @@ impl ControlService {
         let (service, old) = self.write(write).await?;
 
         let message = |service| UpdateServiceResponse { service };
-        Ok(warnings::respond(self, service, old, rollback, message).await)
+        let write = warnings::Write::Update { old, rollback };
+        Ok(warnings::respond(self, service, write, message).await)
     }
 }
 
@@ -147,6 +151,7 @@ pub(crate) fn update(
     } else {
         check_added_networks(tx, &change.spec, &old_spec)?;
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
+        check_volume_options(tx, &service, Some(&old_spec))?;
     }
 
     // For a job, the update may also start a run or change the schedule.

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use tonic::Response;
 
+use super::twins::Twin;
 use super::writers;
 use crate::api::change::{ChangeKind, has_same_mounts};
 use crate::api::constraint::unknown_key_warning;
 use crate::api::labels::{AFFINITY_LABEL, MAX_UNAVAILABLE_LABEL, STOPPED_LABEL};
+use crate::api::naming::{describe_volumes, is_directory};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::volume_access_mode::Sharing;
@@ -28,7 +30,7 @@ use crate::services::model::variables;
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::diagnosis;
 use crate::services::model::volumes::homes::Homes;
-use crate::services::model::volumes::spec::{Affinity, Overlap, Policy, Replica, Scale};
+use crate::services::model::volumes::spec::{self, Affinity, Overlap, Policy, Replica, Scale};
 use crate::services::model::volumes::{options, pin, stored};
 use crate::services::model::wait::cluster_volumes;
 use crate::services::model::workload::{Goal, Workload};
@@ -46,16 +48,31 @@ const CONSTRAINTS_MAX: usize = 64;
 const HEALTH_RETRIES: u32 = 3;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Builds the response to a committed write. `old` is the service before an update.
+/// The kind of a committed write.
+pub(super) enum Write {
+    Create {
+        twin: Option<Twin>,
+    },
+    Update {
+        /// The service before the update.
+        old: Option<Arc<Service>>,
+        rollback: Rollback,
+    },
+}
+
+/// Builds the response to a committed write.
 pub(super) async fn respond<T>(
     control: &ControlService,
     service: Arc<Service>,
-    old: Option<Arc<Service>>,
-    rollback: Rollback,
+    write: Write,
     message: impl FnOnce(Option<Service>) -> T,
 ) -> Response<T> {
     let store = &control.store;
     let container = service.spec().task().container();
+    let (twin, old, rollback) = match write {
+        Write::Create { twin } => (twin, None, Rollback::None),
+        Write::Update { old, rollback } => (None, old, rollback),
+    };
 
     // Start with the warnings about what this write has or has not set in motion.
     let mut texts: Vec<String> = Vec::new();
@@ -73,6 +90,7 @@ pub(super) async fn respond<T>(
     if store.view(restore::is_paused) {
         texts.push(restore::PAUSED.to_owned());
     }
+    texts.extend(twin.as_ref().map(Twin::warning));
 
     // These come last, because the number of warnings is limited and the others concern data.
     let constraints = service
@@ -237,11 +255,8 @@ fn collect(
     let policy = stored::policy(view, service)?;
     let mut texts = Vec::new();
     texts.extend(writers::describe_replicas(view, service, old)?);
-    if old.is_none() && !is_plan {
-        texts.extend(writers::describe_twin(view, view, service)?);
-    }
     let old = old.map(Service::spec);
-    texts.extend(options::describe_change(view, service, old)?);
+    texts.extend(old.and_then(|old| options::describe_change(service.spec(), old)));
 
     // Warn of labels that have no effect.
     for ignored in dependencies::ignored(view, service)? {
@@ -277,17 +292,17 @@ fn collect(
     };
 
     let name = &replica.service;
-    let volumes = replica.writable.join(", ");
+    let volumes = describe_volumes(&Vec::from_iter(replica.local_writable(&policy)));
     if replica.is_stateful(&policy) {
         if let Some(overlap) = Overlap::of(service.spec()) {
             texts.push(format!(
-                "service {name} {overlap}, so two tasks will share volume {volumes}, \
+                "service {name} {overlap}, so two tasks will share {volumes}, \
                  which corrupts a database; to stop first, add the label {AFFINITY_LABEL}=require"
             ));
         }
 
         // Doctor also advises on volume affinity, so that is not repeated with every update.
-        let is_unasked = policy.label.is_none() && !replica.names_node();
+        let is_unasked = spec::follows_default(service, &policy);
         if old.is_none() && !is_plan && is_unasked && has_several_nodes(view)? {
             texts.push(describe_default(name, &volumes, &policy));
         }
@@ -459,7 +474,7 @@ fn describe_default(name: &str, volumes: &str, policy: &Policy) -> String {
              {AFFINITY_LABEL}=prefer"
         )
     };
-    format!("service {name} stays on the node that holds volume {volumes}, and {effect}")
+    format!("service {name} stays on the node that holds {volumes}, and {effect}")
 }
 
 fn has_several_nodes(view: &ReadTx) -> Result<bool, StoreError> {
@@ -530,7 +545,8 @@ fn missed_data(
                 .iter()
                 .flat_map(Replica::volumes)
                 .all(|old| old != volume);
-            if is_added {
+            // Many services write to a path such as `/data`, each on its own node.
+            if is_added && !(is_directory(volume) && replica.writes(volume)) {
                 texts.extend(describe_miss(name, volume, &node_ids, &foreign));
             }
         }

@@ -28,8 +28,11 @@ fn obstacle(service_id: &str, spec: &ServiceSpec) -> Option<&'static str> {
     if matches!(spec.mode, Some(Mode::Global(_) | Mode::GlobalJob(_))) {
         return Some("the tasks of a global service never change nodes");
     }
-    Replica::of_spec(service_id, spec, 1).is_none().then_some(
-        "the service mounts no named local volume (bind mounts, volumes with a driver or driver \
-         options, and names that depend on the node or the task's ID do not count)",
+    let replica = Replica::of_spec(service_id, spec, 1);
+    let has_volumes = replica.is_some_and(|replica| replica.volumes().next().is_some());
+    (!has_volumes).then_some(
+        "the service mounts no named local volume and no host directory (system paths, volumes \
+         with a driver or driver options, and names that depend on the node or the task's ID do \
+         not count)",
     )
 }

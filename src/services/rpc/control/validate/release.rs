@@ -1,13 +1,14 @@
 //! The refusal of a release command that cannot run, or that would endanger the service's data.
 
 use crate::api::labels::{AFFINITY_LABEL, RELEASE_COMMAND_LABEL};
+use crate::api::naming::describe_volumes;
 use crate::api::release::{command, owner_id, owner_name};
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::csi::claims;
 use crate::services::model::release::spec::words;
-use crate::services::model::volumes::spec::{Affinity, Replica};
+use crate::services::model::volumes::spec::{Affinity, Replica, is_database};
 use crate::services::model::volumes::stored;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{StoreError, Tx};
@@ -83,14 +84,20 @@ fn volume_obstacle(tx: &Tx, service: &Service) -> Result<Option<String>, StoreEr
         )));
     }
 
+    if is_database(spec) {
+        return Ok(Some(
+            "a database server allows only one task on its data".to_owned(),
+        ));
+    }
+
     // With start-first, the operator has already accepted two writers on a volume.
     if spec.update().order() == UpdateOrder::StartFirst {
         return Ok(None);
     }
     let stateful = Replica::of_service(service, 1).filter(|replica| replica.is_stateful(&policy));
     Ok(stateful.map(|replica| {
-        let volumes = replica.writable.join(", ");
-        format!("only the update order start-first lets two tasks write to volume {volumes}")
+        let volumes = describe_volumes(&Vec::from_iter(replica.local_writable(&policy)));
+        format!("only the update order start-first lets two tasks write to {volumes}")
     }))
 }
 

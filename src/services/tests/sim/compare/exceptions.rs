@@ -194,10 +194,7 @@ fn waits_for_data(moment: Moment<'_>) -> bool {
     let mut homes = BTreeMap::new();
     for start in moment.events(moment.ours, Kind::Start) {
         let container = Container::new(start);
-        let has_volume = container
-            .settings("mount:")
-            .iter()
-            .any(|it| !it.starts_with('/'));
+        let has_volume = !container.settings("mount:").is_empty();
         if start.at <= moment.at && has_volume {
             homes.insert(container.slot, container.host);
         }
@@ -247,11 +244,7 @@ fn moves_without_data(service: &str, run: &Timeline) -> usize {
         let slot_number = container.slot.rsplit('.').next();
         for volume in container.settings("mount:") {
             let home = homes.insert((volume, slot_number), container.host);
-            let is_bind_mount = volume.starts_with('/');
-            if container.service == service
-                && !is_bind_mount
-                && home.is_some_and(|it| it != container.host)
-            {
+            if container.service == service && home.is_some_and(|it| it != container.host) {
                 moves += 1;
             }
         }
@@ -266,10 +259,7 @@ fn fails_to_move(service: &str, run: &Timeline) -> bool {
         .rfind(|it| service_of(it) == service);
     last.is_some_and(|start| {
         let mut later = run.events(Kind::Command).filter(|it| it.at > start.at);
-        Container::new(start)
-            .settings("mount:")
-            .iter()
-            .any(|it| !it.starts_with('/'))
+        !Container::new(start).settings("mount:").is_empty()
             && later.any(|it| {
                 HOST_LOSSES.contains(&it.subject.as_str()) && it.details.contains(&start.details[0])
             })

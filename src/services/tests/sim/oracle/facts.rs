@@ -17,7 +17,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{
-    Annotations, ContainerSpec, Network, Node, Service, Task, TaskSpec, TaskState, Volume,
+    Annotations, ContainerSpec, Network, Node, NodeRole, Service, Task, TaskSpec, TaskState, Volume,
 };
 use crate::api::versions::is_hidden;
 use crate::services::testutil::format_states;
@@ -36,7 +36,7 @@ pub(super) struct Revision {
     pub from: Index,
     pub time: Instant,
     pub service: Arc<Service>,
-    /// The only node that met the constraints when an operator last changed them.
+    /// The node that an operator has named by its ID or hostname in the constraints.
     pub pin: Option<String>,
     /// Whether this drops a pin whose update had not completed.
     pub undoes_pin: bool,
@@ -70,6 +70,15 @@ impl Revision {
                 None => replicas <= 1 || mount.is_per_slot,
                 Some(label) => label != "none",
             }
+    }
+
+    /// Returns true if the service's old task must stop before a new one starts on its data. That
+    /// holds for the label `require`, and for PostgreSQL unless another label says otherwise.
+    pub(super) fn has_one_writer(&self) -> bool {
+        let mut mounts = self.service.spec().task().container().mounts.iter();
+        let is_database = mounts.any(|mount| mount.target.starts_with("/var/lib/postgresql"))
+            && replicas(&self.service) <= Some(1);
+        self.affinity().map_or(is_database, |it| it == "require")
     }
 
     pub(super) fn names_host(&self) -> bool {
@@ -527,18 +536,17 @@ impl Facts {
         // A move to another node is taken back if its constraints are dropped before it completes.
         let undoes_pin = old.as_ref().is_some_and(|old| {
             let state = old.update_status().state();
-            let is_its_pin =
-                |it: &Revision| it.pin.is_some() && constraints(&it.service) == constraints(old);
+            let is_its_pin = |it: &Revision| it.pin.is_some() && naming(&it.service) == naming(old);
             matches!(state, UpdateState::Updating | UpdateState::Paused)
                 && revisions.iter().any(is_its_pin)
-                && constraints(old) != constraints(service)
+                && naming(old) != naming(service)
         });
 
-        // A pin is an operator's change of the constraints that just one node meets. An automatic
-        // rollback is not an operator's act, and neither is a later change of the nodes.
-        let pin = if old.is_some_and(|old| constraints(&old) == constraints(service)) {
+        // A pin is an operator's change of the constraints that name a node. An automatic rollback
+        // is not an operator's act, and neither is a later change of the nodes.
+        let pin = if old.is_some_and(|old| naming(&old) == naming(service)) {
             revisions.last().and_then(|last| last.pin.clone())
-        } else if is_automatic_rollback(service) || constraints(service).is_empty() {
+        } else if is_automatic_rollback(service) || naming(service).is_empty() {
             None
         } else {
             let mut nodes = self
@@ -674,6 +682,13 @@ fn constraints(service: &Service) -> &[String] {
     &service.spec().task().placement().constraints
 }
 
+/// Returns the constraints that name a node.
+fn naming(service: &Service) -> Vec<&String> {
+    let names_node =
+        |it: &&String| it.starts_with("node.id==") || it.starts_with("node.hostname==");
+    constraints(service).iter().filter(names_node).collect()
+}
+
 pub(crate) fn meets_constraints(node: &Node, service: &Service) -> bool {
     satisfies(node, service.spec().task())
 }
@@ -683,6 +698,8 @@ pub(super) fn satisfies(node: &Node, spec: &TaskSpec) -> bool {
     let value_of = |key: &str| match key {
         "node.id" => Some(node.id.as_str()),
         "node.hostname" => Some(node.description().hostname.as_str()),
+        "node.role" if node.role() == NodeRole::Manager => Some("manager"),
+        "node.role" => Some("worker"),
         _ => {
             let label = key.strip_prefix("node.labels.")?;
             node.spec()

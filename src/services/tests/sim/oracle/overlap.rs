@@ -19,12 +19,12 @@ pub(super) fn judge_start(task: &Task, facts: &Facts, hosts: &Hosts, trace: &mut
         return;
     };
 
-    // Start-first asks for an overlap, but the label `require` overrides that to protect the data.
+    // Start-first asks for an overlap, but not for a database or with the label `require`.
     let (older, newer) = by_age(task, rival, facts);
     let has_common_state = share_state(task, rival, facts);
     let allows_two = |revision: &Revision| {
         (revision.has_start_first() || facts.drained_start_first.contains(&older.id))
-            && !(has_common_state && revision.affinity() == Some("require"))
+            && !(has_common_state && revision.has_one_writer())
     };
 
     // As on Docker, a start-first task does not wait for a stateless one that is being stopped.

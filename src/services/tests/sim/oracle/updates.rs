@@ -247,9 +247,9 @@ impl Update {
 
     /// Returns true if `old` may have to stop first although the update is start-first.
     fn cannot_start_first(&self, old: &Task, facts: &Facts) -> bool {
-        // With the label `require`, two tasks must never write to the volume at once.
+        // Two tasks of a database must never write to the volume at once.
         let revision = &facts.revisions(&self.service.spec().annotations().name, self.from)[0];
-        if revision.affinity() == Some("require") {
+        if revision.has_one_writer() {
             return true;
         }
 
