@@ -113,6 +113,106 @@ fn homes_follow_the_volumes_of_a_paired_engine() {
     host.wait_output(HOMES, "lost");
 }
 
+/// A stack whose database keeps its rows in a host directory. Its target shows a PostgreSQL.
+const BOUND_STACK: &str = r#"
+version: "3.8"
+services:
+  $NAME:
+    image: $IMAGE
+    command:
+      - sh
+      - -c
+      - while echo $$ID >>/var/lib/postgresql/rows; do sleep 0.1; done
+    environment: {ID: "{{.Task.ID}}", RELEASE: "$RELEASE"}
+    volumes: ["$DIR:/var/lib/postgresql"]
+    networks: [host]
+    stop_grace_period: 500ms
+    deploy:
+      update_config: {order: start-first, monitor: 1ms}
+networks:
+  host: {external: true}
+"#;
+
+#[test]
+fn database_in_a_host_directory_keeps_its_node_and_has_one_writer() {
+    const NODE: &str = "docker service ps -f desired-state=running --format {{.Node}} shop_db";
+    const STATUS: &str = "docker service inspect -f {{.UpdateStatus.Message}} shop_db";
+    const ERRORS: &str = "docker service ps --no-trunc --format {{.Error}} shop_db";
+    if !engine_available() {
+        return;
+    }
+
+    // The usual directory for temporary files is a system path, which holds no data.
+    let temp = tempfile::tempdir_in("/var/tmp").unwrap();
+    let dir = temp.path().display();
+    let deploy = |name: &str, release: u32| {
+        let stack = BOUND_STACK.replace("$NAME", name);
+        format!(
+            "DIR={dir} RELEASE={release} docker stack deploy --resolve-image never -c - shop \
+             <<'END'{stack}END"
+        )
+    };
+    let turns = format!("uniq {dir}/rows | wc -l");
+
+    let lan = Lan::new();
+    let [manager, worker] = [Setup::Pair, Setup::Engine].map(|setup| Machine::start(&lan, setup));
+    manager.sh("docker swarm init --advertise-addr 192.0.2.1");
+    worker.join(&manager, "worker");
+    manager.wait_output(NODE_STATES, "Ready Ready");
+    manager.sh("docker node update --availability pause host1");
+    manager.sh(&deploy("db", 1));
+    manager.wait_output(&turns, "1");
+    manager.sh("docker node update --availability active host1");
+
+    // An update stays on the worker although the manager is empty, and stops first.
+    manager.sh(&deploy("db", 2));
+    manager.wait_contains(STATUS, "update completed; a database server stops first");
+    manager.wait_output(&turns, "2");
+    assert_eq!(manager.sh(NODE), worker.host.name);
+
+    // A rename without --prune is refused.
+    manager.assert_fails(
+        &deploy("postgres", 2),
+        "service shop_db runs the same program",
+    );
+
+    // A constraint on the role is no pin: the old task runs on.
+    manager.sh("docker service update -d --constraint-add node.role==manager shop_db");
+    manager.wait_contains(ERRORS, &format!("waiting for directory {dir}"));
+    assert_eq!(worker.sh("docker ps -q | wc -l"), "1");
+    manager.sh("docker service update -d --constraint-rm node.role==manager shop_db");
+
+    // It waits during a drain.
+    manager.sh("docker node update --availability drain host2");
+    manager.wait_contains(ERRORS, "the node is drained");
+    worker.wait_output("docker ps -q | wc -l", "0");
+    assert_eq!(manager.sh("docker ps -aq"), "");
+    assert_eq!(manager.sh(&turns), "2");
+}
+
+#[test]
+fn options_for_a_volume_with_a_home_are_refused_until_it_is_released() {
+    const WITH_OPTIONS: &str = "src=data,dst=/data,volume-opt=type=tmpfs,volume-opt=device=tmpfs";
+    if !engine_available() {
+        return;
+    }
+    let machine = Machine::start(&Lan::new(), Setup::Pair);
+    machine.sh("docker swarm init");
+    machine.create_service("db", "--mount src=data,dst=/data");
+    machine.wait_output("docker ps -q | wc -l", "1");
+
+    let update =
+        format!("docker service update -d --no-resolve-image db --mount-add {WITH_OPTIONS}");
+    let error = machine.try_sh(&update).unwrap_err();
+    assert_contains(&error, "cannot give volume data another driver");
+
+    // The remedy works as printed.
+    machine.sh("docker service scale -d db=0");
+    machine.wait_output("docker volume rm data", "data");
+    machine.sh(error.rsplit('`').nth(1).unwrap());
+    machine.sh(&update);
+}
+
 mod slow {
     use super::*;
 
