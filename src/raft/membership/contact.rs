@@ -7,8 +7,7 @@
 //! unreachable at once.
 //!
 //! The rules read only fields that every version reports, so they also hold for the status of an
-//! older manager during an upgrade. Version 0.8 counts its uptime from before it opens its data, so
-//! its period may end early.
+//! older manager during an upgrade.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Moving and erasing the contents of a state directory.
 //!
-//! State that a node gives up is not deleted, but moved to `quarantine/raft-<time>/`. Such a
-//! directory is called a *copy*. It is laid out like a state directory, and includes the keys that
-//! open its data. It has the suffix `.partial` until it is complete, and [`resume`] finishes an
-//! interrupted move.
+//! `node::disposal` decides whether the state that a node gives up is erased, or moved to
+//! `quarantine/raft-<time>/`. Such a directory is called a *copy*. It is laid out like a state
+//! directory, and includes the keys that open its data. It has the suffix `.partial` until it is
+//! complete, and [`resume`] finishes an interrupted move.
 //!
 //! Operators put parts of the state on other disks, so any directory may be a mount point or a
 //! symbolic link. Such a directory stays in place and only its contents move. Entries of `raft/`

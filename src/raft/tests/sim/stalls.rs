@@ -10,7 +10,7 @@ use crate::raft::Config;
 use crate::testutil::scale::seed_count;
 
 const SEEDS: u64 = 20;
-/// The default tick of version 0.3.
+/// The tick that the manual suggests for dedicated hardware.
 const SHORT_TICK: Duration = Duration::from_millis(100);
 /// The steps from a campaign to an acknowledged write, as each message takes a whole step.
 const ELECTION_STEPS: u64 = 12;
