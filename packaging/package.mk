@@ -48,7 +48,8 @@ package:
 	cp packaging/swarmd-pair.8 $(SHARE)/man/man8
 	cp packaging/systemd/* $(STAGE)/lib/systemd/system
 	cp -r packaging/pairing packaging/monitoring packaging/swarmd.toml $(SHARE)/swarmd
-	cp -r README.md CHANGELOG.md SECURITY.md LICENSE docs $(SHARE)/doc/swarmd
+	scripts/copy-manual $(SHARE)/doc/swarmd
+	cp LICENSE $(SHARE)/doc/swarmd
 	cp LICENSE $(SHARE)/doc/swarmd/copyright
 	packaging/notices $(ARCH) $(SHARE)/doc/swarmd
 	chmod -R u=rwX,go=rX $(STAGE)
