@@ -10,7 +10,7 @@ read_recipe() {
         /^ *```/ { column = 0 }
         column { block = block substr($0, column) "\n" }
         END { if (markers != 1 || block == "") exit 1; printf "%s", block }
-    ' docs/*.md docs/reference/*.md && return
+    ' docs/*.md && return
 
     echo "expected one code block below <!-- recipe: $1 --> in docs" >&2
     return 1

@@ -39,7 +39,7 @@ mod slow {
         machine.sh(INJECT);
         machine.wait_output(RECEIVED, &one_more);
 
-        let guide = include_str!("../../docs/reference/access.md").lines();
+        let guide = include_str!("../../docs/requirements.md").lines();
         for rule in guide.filter(|line| line.starts_with("iptables ")) {
             machine.sh(rule);
         }

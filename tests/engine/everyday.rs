@@ -1,6 +1,6 @@
 //! Everyday use through the `docker` CLI: rollouts, redeployed stacks, logs and hand-written
 //! requests. With `SWARM_TEST_REFERENCE=1` the tests run against a plain Engine manager instead;
-//! `docs/compatibility.md` lists those that it fails.
+//! `docs/testing.md` lists those that it fails.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};

@@ -4,6 +4,12 @@
 //! a fixed set of [`Stack`]s. Each cycle deploys one more stack, updates some of the fixed services
 //! and removes the new stack again. Meanwhile one service crashes in a loop and one watch client
 //! never reads.
+//!
+//! `make churn` keeps 2,000 services with 5,000 tasks on 50 nodes for 12 minutes. The run fails if
+//! the mean of memory, disk use, sockets or stored objects is more than 5% higher in its last third
+//! than in the second. Disk use may differ by one raft log file, because that log is freed in whole
+//! files. Memory excludes RocksDB's block cache, which has a fixed capacity but may still be
+//! filling. The history is limited to 8 MiB, so that it fills in the first minutes.
 
 use std::time::{Duration, Instant};
 

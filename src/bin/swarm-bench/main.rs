@@ -1,7 +1,7 @@
 //! `swarm-bench`: benchmarks for managers.
 //!
 //! Each benchmark has a module named after its subcommand. Most start a temporary [`cluster`]; a
-//! [`testbed`] adds simulated nodes to it. `docs/benchmarks.md` describes the method.
+//! [`testbed`] adds simulated nodes to it. `docs/benchmarks.md` has the results.
 
 mod agents;
 mod churn;

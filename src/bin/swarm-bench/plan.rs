@@ -2,6 +2,9 @@
 //!
 //! The plan gives a new image to each of a stack's ten running services. It is made on the leader,
 //! where it could disturb the cluster most. The benchmark fails if there is an election meanwhile.
+//!
+//! The time includes the `docker` CLI, which asks no registry. With
+//! `--nodes 100 --tasks 30000 --configs-mb 500`, the stack is part of a large cluster.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

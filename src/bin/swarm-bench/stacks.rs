@@ -2,7 +2,13 @@
 //!
 //! Every stack has a new name, so any map that is keyed by a name or an ID and never pruned grows
 //! with the run. The first half of the run fills whatever has a bound. In the second half, the heap
-//! outside the store's caches must stay level.
+//! outside the store's caches must not grow by more than 5 MB.
+//!
+//! The heap is the manager's anonymous resident memory. Each tenth of the run is represented by its
+//! lowest sample, because compactions and sweeps of the history take memory only for a moment.
+//!
+//! With `--volumes`, each stack also has a local volume, whose node the managers remember after the
+//! removal. The heap then grows until there are 100,000 such records.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The routes of the roles `view` and `deploy`; see `docs/reference/access.md`.
+//! The routes of the roles `view` and `deploy`; see `docs/access.md`.
 //!
 //! A listener with one of these roles serves only the routes that [`Route::of`] lists. [`rebuild`]
 //! bounds each request and [`load`] their number. [`engine`] and [`super::redact`] then limit what

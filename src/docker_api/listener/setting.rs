@@ -11,7 +11,7 @@ use super::tls::TlsFiles;
 use crate::api::admin::Scope;
 use crate::api::validate;
 
-/// A listener of the Docker API, written `ADDRESS[,KEY=VALUE]...`; see `docs/reference/access.md`.
+/// A listener of the Docker API, written `ADDRESS[,KEY=VALUE]...`; see `docs/access.md`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ListenerSetting {
     pub address: ListenAddress,

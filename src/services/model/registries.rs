@@ -1,4 +1,4 @@
-//! The credentials with which nodes pull images; see `docs/reference/registries.md`.
+//! The credentials with which nodes pull images; see `docs/registries.md`.
 //!
 //! A credential is JSON in URL-safe base64, as in the header `X-Registry-Auth`. A service keeps its
 //! own credential in its spec. A cluster-wide credential is a *login*. It is stored as an internal

@@ -88,10 +88,10 @@ pub(super) enum Kind {
     /// has deleted old backups early to make room.
     LowDisk,
     /// Warning. The last backup or its `--backup-command` failed, a stored backup is damaged, or the
-    /// [share or disk of `backup-dir`](recovery.md#a-missing-mount) is not mounted.
+    /// [share or disk of `backup-dir`](../backups.md#a-missing-mount) is not mounted.
     BackupFailed,
     /// Warning. The newest backup could not be copied to Docker's swarm directory, so
-    /// [an archive of that](../backups.md#restore-an-archive-of-dockers-directory) lacks it.
+    /// [an archive of that](../restore.md#restore-an-archive-of-dockers-directory) lacks it.
     #[strum(serialize = "backup_failed")]
     BackupNotMirrored,
     /// Warning. No scheduled backup succeeded for two intervals (at least 10 minutes). Also
@@ -137,7 +137,7 @@ pub(super) enum Kind {
     FormerManagerDown,
     /// Warning. A ready node has not accepted an assigned task for 2 minutes.
     NodeStuck,
-    /// Critical. The cluster is [paused after a restore](../backups.md#resume-the-cluster), and
+    /// Critical. The cluster is [paused after a restore](../restore.md#resume-the-cluster), and
     /// replaces no container that fails.
     ClusterPaused,
     /// Warning. After a restore, a node starts no task until it has listed its containers and
@@ -176,7 +176,7 @@ pub(super) enum Kind {
     DependencyIgnored,
     /// Critical, or a warning while the old task serves or the service is within `max-unavailable`.
     /// A task waits for the node that has its [local volume](../volumes.md#local-volumes), or for
-    /// the volume's [copy after a restore](volumes.md#volumes-on-a-replaced-host).
+    /// the volume's [copy after a restore](../restore.md#volumes-on-a-replaced-host).
     VolumeUnavailable,
     /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a
     /// [cluster volume](../volumes.md#cluster-volumes).

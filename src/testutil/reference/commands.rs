@@ -47,7 +47,7 @@ fn sections(
         text += &format!("Also: {aliases}.\n\n");
     }
     text += &format!("```text\n{}\n```\n\n", command.clone().render_usage());
-    text += &subcommand_table(command);
+    text += &subcommand_index(command);
     text += &argument_tables(command, is_elsewhere, described);
     if let Some(notes) = command.get_after_long_help().or(command.get_after_help()) {
         text += &format!("```text\n{notes}\n```\n\n");
@@ -73,7 +73,8 @@ fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     all.filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
-fn subcommand_table(command: &Command) -> String {
+/// Links to the subcommands. Those of a group follow at once, so their purposes are not repeated.
+fn subcommand_index(command: &Command) -> String {
     let rows = Vec::from_iter(subcommands(command).map(|command| {
         let anchor = full_name(command).replace(' ', "-");
         let link = format!("[`{}`](#{anchor})", command.get_name());
@@ -81,6 +82,11 @@ fn subcommand_table(command: &Command) -> String {
     }));
     if rows.is_empty() {
         return String::new();
+    }
+
+    if full_name(command).contains(' ') {
+        let links = Vec::from_iter(rows.into_iter().map(|[link, _]| link));
+        return format!("Commands: {}.\n\n", links.join(", "));
     }
     table(["Command", "Purpose"], rows)
 }

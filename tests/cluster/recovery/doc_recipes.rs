@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const GUIDES: &str = concat!(
-    include_str!("../../../docs/autolock.md"),
     include_str!("../../../docs/backups.md"),
-    include_str!("../../../docs/certificates.md"),
+    include_str!("../../../docs/keys.md"),
     include_str!("../../../docs/maintenance.md"),
     include_str!("../../../docs/post-mortem.md"),
     include_str!("../../../docs/recovery.md"),
+    include_str!("../../../docs/restore.md"),
 );
-const TOUR: &str = include_str!("../../../docs/tour.md");
+const GETTING_STARTED: &str = include_str!("../../../docs/getting-started.md");
 
 /// A stand-in for systemd. The tests stop a node themselves, and a start waits for `$READY`.
 const SYSTEMCTL: &str = r#"systemctl() {
@@ -364,10 +364,10 @@ pub fn only_backup(dir: &Path) -> PathBuf {
 
 /// Runs the tour's failover example, with free ports in place of the printed ones.
 #[test]
-fn tour_failover_example_works() {
-    let (_, section) = TOUR
+fn failover_example_works() {
+    let (_, section) = GETTING_STARTED
         .split_once("## Three managers on one machine")
-        .expect("the tour has the section");
+        .expect("the page has the section");
     let mut recipe_commands = recipe::first_block(section);
     // Without its colon, a port would also match within an earlier replacement, such as 14002.
     for port in [":4001", ":4002", ":4003"] {

@@ -1,5 +1,5 @@
 //! Recovery from expired certificates and wrong clocks. `run_recipe` runs a named block of commands
-//! from `docs/certificates.md`.
+//! from `docs/keys.md`.
 
 use crate::harness::group::Group;
 use crate::harness::members::{config_count, create_config, id_of};

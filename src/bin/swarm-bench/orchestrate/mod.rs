@@ -2,7 +2,18 @@
 //!
 //! Each [`Workload`] gets a new cluster and is timed from the first request until the store shows
 //! the desired state. All processes share the same CPUs, so the manager's CPU time is more
-//! meaningful than wall-clock time.
+//! meaningful than wall-clock time. Counters are polled every 5 ms, or every 1% of the time waited
+//! if that is longer.
+//!
+//! The nodes run the session code of the `swarmd` agent, and batch their reports when more than
+//! eight wait. The manager and the node process each need one file descriptor per node. Run as
+//! root, the nodes take precedence over the managers for the CPU; otherwise thousands of them may
+//! time out on a small machine. Any session beyond one for each node and manager has ended, as
+//! after a timeout, and begun again.
+//!
+//! At its default size, `new-leader` stays below two limits that a larger run meets. A node that
+//! the limit on handshakes does not admit loses 5 s. A node that gets no turn to register within
+//! 4 s backs off for up to 8 s, and needs another handshake.
 
 mod measurement;
 mod workloads;

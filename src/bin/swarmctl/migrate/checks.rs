@@ -312,7 +312,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         "Docker may have left stale mounts of volumes",
         inventory.volume_names(|volume| volume.spec().access_mode().scope() == Scope::SingleNode),
         "If one has ever moved between nodes, follow \"Volumes from Docker\" in \
-         docs/reference/volumes.md before it moves again.",
+         docs/volumes.md before it moves again.",
     );
 
     let managers = node_names(state, is_manager);
@@ -442,7 +442,7 @@ fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &In
         Severity::Risk,
         "Engines may be cut off, because no manager is known at their join address",
         stranded_engines(state),
-        "Restart dockerd on these hosts, or redirect the address (see docs/reference/migration.md).",
+        "Restart dockerd on these hosts, or redirect the address (see docs/migration.md).",
     );
     findings.add(
         Severity::Blocker,

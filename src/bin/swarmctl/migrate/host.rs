@@ -56,7 +56,7 @@ impl Host {
         ensure!(
             has_systemd(),
             "cannot migrate: this host does not run systemd; see \"Without systemd\" in \
-             docs/reference/migration.md"
+             docs/migration.md"
         );
         let lock = File::create(LOCK_FILE).with_context(|| format!("cannot create {LOCK_FILE}"))?;
         poll(timeout, async || {

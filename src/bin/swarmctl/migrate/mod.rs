@@ -149,7 +149,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     if let Some(step @ Step::StartSwarmd(_)) = steps.first()
         && !args.force
     {
-        bail!("cannot migrate yet: {step} (see docs/reference/migration.md)");
+        bail!("cannot migrate yet: {step} (see docs/migration.md)");
     }
 
     let extent = if args.step { Extent::One } else { Extent::All };

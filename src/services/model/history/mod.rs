@@ -1,4 +1,4 @@
-//! The history of the changes that clients make; see `docs/reference/history.md`.
+//! The history of the changes that clients make; see `docs/history.md`.
 //!
 //! A history record is written in the transaction of its change, so the two commit together or
 //! not at all. The store neither indexes nor caches these records. They are found by their

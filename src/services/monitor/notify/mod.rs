@@ -1,4 +1,4 @@
-//! Notifications of findings and automatic rollbacks; see `docs/reference/monitoring.md`.
+//! Notifications of findings and automatic rollbacks; see `docs/monitoring.md`.
 //!
 //! A manager with a receiver observes the cluster every [`POLL_INTERVAL`]. The pure [`Decider`]
 //! turns the observations into events, and an [`Outbox`] per receiver delivers them. No message

@@ -1,5 +1,5 @@
 //! Authorization of the writes of a client that is limited to some stacks; see
-//! `docs/reference/access.md`.
+//! `docs/access.md`.
 //!
 //! A write passes two checks. [`cost`] bounds the spec of the request, before any other work and
 //! outside the writer lock. [`changes`] then judges what the transaction has changed, so it does not

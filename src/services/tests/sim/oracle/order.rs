@@ -142,7 +142,7 @@ impl Order {
         match service.update_status().state() {
             // Waiting causes no outage here, so it has no limit.
             _ if is_first || task.job_iteration.is_some() => None,
-            // The start order never delays a rollback (docs/reference/stacks.md, "Start order").
+            // The start order never delays a rollback (docs/stacks.md, "Start services in order").
             UpdateState::RollbackStarted | UpdateState::RollbackPaused => Some(Duration::ZERO),
             // A web server without its cache may be better than none.
             _ => Some(RESTART_WAIT),
@@ -254,7 +254,7 @@ fn names(service: &Service) -> impl Iterator<Item = &str> {
 }
 
 /// Yields the dependencies that are neither jobs nor lead back to the service. The managers ignore
-/// the others (`docs/reference/stacks.md`, "Start order").
+/// the others (`docs/stacks.md`, "Start services in order").
 pub(crate) fn dependencies<'a>(
     service: &'a Service,
     facts: &'a Facts,

@@ -61,7 +61,7 @@ impl Replacements {
     }
 
     /// Returns true if a serving task that has just been told to stop had nothing left to wait for.
-    /// `docs/reference/rollouts.md` gives users the same exceptions.
+    /// `docs/rollouts.md` gives users the same exceptions.
     fn may_stop(&self, old: &Task, facts: &Facts, hosts: &Hosts) -> bool {
         // Only a replacement waits for a successor. `slots::judge_stop` checks the other reasons.
         let is_drain = match reason_of(old) {
