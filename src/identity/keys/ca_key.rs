@@ -8,7 +8,7 @@
 //! A manager has a current and a previous passphrase, which allows a rolling change without
 //! interrupting signing. Each comes from an environment variable or a file. Files are reread when
 //! [`CaPassphrases::open`] fails, and whenever the leader starts its services. The status always
-//! describes the files, because the operator discards a passphrase on its word.
+//! describes the files, because the operator uses it to decide when to delete the old passphrase.
 //!
 //! Passphrases and keys are zeroized on drop and never printed. Every CA key must pass through
 //! [`CaPassphrases::protect`] or `protect_new` before it is stored.

@@ -8,6 +8,7 @@ use super::journal::serves;
 use crate::api::admin::{DataLeft, ServicePlan};
 use crate::api::naming::{is_directory, node_display_name};
 use crate::api::types::{Node, Service, Task, TaskSpec, mount};
+use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::spec::{Replica, data_mounts};
 use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
@@ -176,8 +177,7 @@ fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, Store
     }
     let name = &service.spec().annotations().name;
     for volume in stored::of_service(view, name)? {
-        if let Some(copy) = stored::copies_of(&volume, name).first()
-            && !copy.is_hint()
+        if let Some(copy) = home_of(&stored::copies_of(&volume, name))
             && policy.is_local(&volume.name)
             && Replica::of_service(&service, volume.slot)
                 .is_some_and(|replica| replica.writes(&volume.name))

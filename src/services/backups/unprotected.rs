@@ -158,7 +158,7 @@ pub(crate) async fn delete_own(dir: &StateDir, configured: Option<PathBuf>, node
     }
 }
 
-/// The result of [`lock_own`]. That of several backups is the greatest.
+/// The result of [`lock_own`]. It is ordered from best to worst, so `max` combines several results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Locking {
     Done,

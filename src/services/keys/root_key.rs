@@ -101,8 +101,9 @@ impl RootKeyService {
         self.reencrypt(None).await
     }
 
-    /// Applies the passphrases in this manager's files for the operator, who takes a success as
-    /// leave to discard the previous passphrase. Returns whether the stored key changed.
+    /// Applies the passphrases in this manager's files, and returns whether the stored key changed.
+    /// After a success the operator deletes the previous passphrase, so this fails if a reachable
+    /// manager has other passphrases.
     async fn rotate(&self, actor: Actor) -> Result<bool, RootKeyError> {
         let passphrases = self.security.ca_passphrases();
         passphrases.reload_to_rotate(&self.cluster().root_ca().ca_key)?;

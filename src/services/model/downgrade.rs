@@ -17,6 +17,7 @@ use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, Node, Service};
 use crate::services::model::restore;
 use crate::services::model::variables::Syntax;
+use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::decision::Home;
 use crate::services::model::volumes::spec::{Affinity, Replica, is_database, names_node};
 use crate::services::model::volumes::stored;
@@ -142,23 +143,26 @@ fn data_obstacles(view: &ReadTx, service: &Service) -> Result<Vec<String>, Store
     if !can_move || policy.is_one_off || policy.affinity() != Affinity::Require {
         return Ok(found);
     }
-    let mut tying = Vec::new();
+
+    // The previous version honours the home of a plain named volume, but not that of a directory or
+    // of a volume with options.
+    let mut honoured = Vec::new();
     let mut ignored = Vec::new();
     for volume in stored::of_service(view, name)? {
         let copies = stored::copies_of(&volume, name);
-        if let Some(home) = copies.first().filter(|copy| !copy.is_hint())
+        if let Some(home) = home_of(&copies)
             && let Some(replica) = Replica::of_service(service, volume.slot)
         {
             let is_written = replica.local_writable(&policy).any(|it| *it == volume.name);
             if is_written && !is_directory(&volume.name) {
-                tying.push(Home::new(&volume.name, home));
+                honoured.push(Home::new(&volume.name, home));
             } else if is_written || replica.with_options.contains(&volume.name) {
                 ignored.push(Home::new(&volume.name, home));
             }
         }
     }
 
-    match (tying.first(), ignored.first()) {
+    match (honoured.first(), ignored.first()) {
         (Some(home), _) if policy.label.or(policy.cluster_default).is_none() => {
             found.push(format!(
                 "service {name} would not wait for {home}, because the cluster has no volume \

@@ -11,7 +11,7 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, stdout, wait_for};
 use crate::membership::leave::leave;
 use crate::recovery::failpoints::kill_at_failpoint;
-use crate::recovery::mistakes::set_join_flags;
+use crate::recovery::mistakes::{quarantined_copies, set_join_flags};
 use swarm_manager::identity::NodeKey;
 
 const VALUE: &str = "needle-of-the-secret!";
@@ -118,6 +118,7 @@ fn demotion_deletes_only_the_own_scheduled_backups() {
     assert_eq!(remaining, [manual]);
     assert_eq!(leaking(dir.path()).len(), 2);
     assert!(!yields_secret(&second.state_dir(), &[]));
+    assert!(quarantined_copies(&second).is_empty());
 }
 
 #[test]

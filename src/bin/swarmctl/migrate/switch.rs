@@ -13,6 +13,7 @@ use swarm_manager::api::task::{has_stopped, is_runnable};
 use swarm_manager::api::types::{Service, TaskState};
 use swarm_manager::cli::output::{Format, print_line, sanitize};
 use swarm_manager::cli::passphrase::PassphraseArgs;
+use swarm_manager::note;
 use swarm_manager::services::model::workload::Phase;
 use swarm_manager::storage::backup::PACKAGED_BACKUP_DIR;
 
@@ -561,14 +562,14 @@ impl Target for PreparedSwitch<'_> {
 /// Prints a command for each container with a former Docker socket that no run will replace.
 fn warn_of_stale_containers(direction: Direction, observation: &Observation) {
     for name in &observation.host.stale_containers {
-        let command = sanitize(&stale_mount_command(name));
+        let command = stale_mount_command(name);
         let mut tasks = observation.socket_users.tasks.iter();
         match tasks.find(|task| is_container_of(name, task)) {
             None => {
-                eprintln!("Warning: a container mounts the former Docker socket; run `{command}`");
+                note!("Warning: a container mounts the former Docker socket; run `{command}`");
             }
             Some(task) if direction == Direction::ToEngines && !observation.can_restart(task) => {
-                eprintln!(
+                note!(
                     "Warning: a task mounts the former Docker socket, and Docker could restart it \
                      on a node without its data; once that is ruled out, run `{command}`"
                 );

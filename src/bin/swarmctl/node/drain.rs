@@ -180,10 +180,10 @@ impl Drain<'_> {
                 return Ok(response.into_inner());
             };
 
-            let reason = sanitize(&refusal.reason);
+            let reason = refusal.reason.clone();
             let patience = Duration::from_secs(refusal.retry_seconds).min(self.args.timeout);
             if self.started.elapsed() >= patience {
-                bail!("{reason}; {}", sanitize(&refusal.remedy));
+                bail!("{reason}; {}", refusal.remedy);
             }
 
             if reason != shown {

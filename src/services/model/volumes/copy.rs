@@ -69,9 +69,9 @@ impl DataCopy {
     }
 }
 
-/// Returns true if the current one of a service's copies ties its replica to a node.
-pub(super) fn has_home(copies: &[DataCopy]) -> bool {
-    copies.first().is_some_and(|copy| !copy.is_hint())
+/// Returns the current one of a service's copies, if it ties its replica to a node.
+pub(crate) fn home_of(copies: &[DataCopy]) -> Option<&DataCopy> {
+    copies.first().filter(|copy| !copy.is_hint())
 }
 
 impl From<VolumeCopy> for DataCopy {

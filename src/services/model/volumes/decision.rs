@@ -124,7 +124,7 @@ pub(super) enum NeighborData {
 /// them.
 pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor>) -> Decision {
     let affinity = facts.policy.affinity();
-    if affinity == Affinity::None || facts.policy.scale == Scale::Global {
+    if !facts.policy.is_recorded() {
         return Decision::ANYWHERE;
     }
     if facts.policy.scale == Scale::Job {

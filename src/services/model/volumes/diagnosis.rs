@@ -5,7 +5,7 @@ use super::homes::{Homes, LeftData, MissedData};
 use super::spec::{Affinity, Replica, names_node};
 use crate::api::constraint::Constraint;
 use crate::api::task;
-use crate::api::types::Service;
+use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::remedy::{NodeRef, Remedy};
 
 /// A description of how a task is separated from its volume's data, with the remedies.
@@ -150,12 +150,16 @@ pub(crate) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
 
+/// Returns true if the operator has already said where a service runs, with a label or a pin.
+fn has_chosen(spec: &ServiceSpec) -> bool {
+    Affinity::labelled(spec).is_some() || names_node(spec.task())
+}
+
 /// Returns the remedy for a task that waits for a directory which may be a share that only the
 /// workers mount. The managers cannot see that.
 pub(crate) fn declare_shared(service: &Service, home: &Home) -> Option<Remedy> {
     let spec = service.spec();
-    let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
-    (home.is_of_directories() && !has_chosen).then(|| Remedy::DeclareShared {
+    (home.is_of_directories() && !has_chosen(spec)).then(|| Remedy::DeclareShared {
         service: spec.annotations().name.clone(),
     })
 }
@@ -165,9 +169,8 @@ pub(crate) fn declare_shared(service: &Service, home: &Home) -> Option<Remedy> {
 /// would let each of them start on an empty volume in turn.
 pub(crate) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
     let spec = service.spec();
-    let has_chosen = Affinity::labelled(spec).is_some() || names_node(spec.task());
     let is_single = task::is_replicated(service) && task::replicas(service) == 1;
-    let prefer = (is_single && !has_chosen).then(|| Remedy::Prefer {
+    let prefer = (is_single && !has_chosen(spec)).then(|| Remedy::Prefer {
         service: spec.annotations().name.clone(),
     });
     prefer.into_iter().chain([release(home)])

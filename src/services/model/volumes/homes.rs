@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::copy::{DataCopy, Since, has_home};
+use super::copy::{DataCopy, Since, home_of};
 use super::decision::{Decision, Facts, Home, Neighbor, NeighborData, by_node, decide};
 use super::maintenance::{Key, MaintenanceOp, choose_evictions};
 use super::spec::{Affinity, Policy, Replica, Scale};
@@ -703,7 +703,7 @@ impl Homes {
     /// Returns where existing services keep their volume data, each with its service's affinity.
     pub(crate) fn current(&self) -> impl Iterator<Item = (&DataCopy, Affinity)> {
         self.entries.values().filter_map(|entry| {
-            let home = entry.copies.first().filter(|copy| !copy.is_hint())?;
+            let home = home_of(&entry.copies)?;
             let policy = &self.services.get(&home.service)?.policy;
             policy.is_recorded().then(|| (home, policy.affinity()))
         })
@@ -829,7 +829,7 @@ impl Homes {
             for volume in replica.local_writable(policy).chain(&replica.with_options) {
                 let key = Key::new(volume, &replica.service, replica.slot);
                 if let Some(entry) = self.entries.get(&key)
-                    && (replica.writes(volume) || has_home(&entry.copies))
+                    && (replica.writes(volume) || home_of(&entry.copies).is_some())
                 {
                     copies.push((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())));
                 }

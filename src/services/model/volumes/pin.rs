@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 
+use super::copy::home_of;
 use super::decision::{Home, by_node};
 use super::spec::Replica;
 use super::stored;
@@ -143,6 +144,9 @@ fn newly_named_node(
                 .constraints,
         ),
     };
+
+    // Long constraints are stored as a hash, in which `naming` finds nothing. So they are also
+    // compared as a whole.
     if !replica.names_node()
         || naming(&replica.constraints) == before
         || !is_changed(source, replica, old)?
@@ -260,7 +264,7 @@ fn left_for_copies(
     for volume in stored::of_service(source, name)? {
         let copies = stored::copies_of(&volume, name);
         let replica = Replica::of_spec(service_id, spec, volume.slot);
-        if let Some(home) = copies.first().filter(|copy| !copy.is_hint())
+        if let Some(home) = home_of(&copies)
             && home.node_id != node_id
             && replica.is_some_and(|replica| replica.writes(&volume.name))
         {

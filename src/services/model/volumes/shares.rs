@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::copy::has_home;
+use super::copy::home_of;
 use super::directories::{host_path, is_data_directory, name_of};
 use super::spec::{VOLUMES_PER_TASK_MAX, tracked_mounts};
 use super::stored;
@@ -63,7 +63,7 @@ pub(crate) fn record(tx: &mut Tx, service: &str, found: &[String]) -> Result<(),
     }
 
     let mut with_homes = stored::of_service(&*tx, service)?;
-    with_homes.retain(|volume| has_home(&stored::copies_of(volume, service)));
+    with_homes.retain(|volume| home_of(&stored::copies_of(volume, service)).is_some());
 
     let old = tx.record_or_default::<SharedDirectories>(service)?.paths;
     let mut paths = old.clone();

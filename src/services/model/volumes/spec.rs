@@ -160,8 +160,9 @@ pub(crate) struct Replica {
     pub read_only: Vec<String>,
     /// The writable volumes whose names depend on the slot.
     per_slot: Vec<String>,
-    /// The writable volumes that have a driver or options. They get no home, but keep the one that
-    /// they had before; see [`options`](super::options).
+    /// The writable volumes that have a driver or options. The API refuses to add those to a volume
+    /// with a home, but an earlier version or a rollback may have done so. The Engine there still
+    /// uses the local data, so the task keeps that home.
     pub with_options: Vec<String>,
     pub constraints: Vec<String>,
 }

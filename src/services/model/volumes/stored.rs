@@ -129,27 +129,20 @@ pub(super) fn trim_removed(
     }
     removed.sort_by_key(|copies| copies.iter().any(is_home));
 
-    // Count the copies by node ID, and by whether they are homes.
-    let mut counts: BTreeMap<(&str, bool), usize> = BTreeMap::new();
-    for copy in &volume.copies {
-        *counts.entry((&copy.node_id, is_home(copy))).or_default() += 1;
-    }
-
     // A service's copies go together, or an older one would become its current one.
     let mut remaining: usize = removed.iter().map(|copies| copies.len()).sum();
     let mut dropped = BTreeSet::new();
     for copies in removed {
         let is_needless = |copy: &VolumeCopy| {
-            let count = |of_homes| counts.get(&(copy.node_id.as_str(), of_homes)).copied();
-            let others = count(false).filter(|_| !is_home(copy));
-            count(true).unwrap_or(0) + others.unwrap_or(0) > 1
+            volume.copies.iter().rev().any(|other| {
+                other.node_id == copy.node_id
+                    && other.service != copy.service
+                    && (is_home(other) || !is_home(copy))
+                    && !dropped.contains(&other.service)
+            })
         };
         if remaining <= REMOVED_COPIES_MAX || !copies.iter().all(is_needless) {
             continue;
-        }
-        for copy in copies {
-            let count = counts.entry((&copy.node_id, is_home(copy)));
-            count.and_modify(|count| *count -= 1);
         }
         remaining -= copies.len();
         dropped.insert(copies[0].service.clone());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
-use super::copy::{DataCopy, FirstTask, Role, Since, has_home};
+use super::copy::{DataCopy, FirstTask, Role, Since, home_of};
 use super::decision::{Decision, Facts, decide};
 use super::pin;
 use super::spec::{Affinity, Policy, Replica, Scale};
@@ -487,7 +487,7 @@ impl Slot {
             .collect::<Result<Vec<_>, _>>()?;
         for name in &replica.with_options {
             let volume = stored::get(source, name, task.slot)?;
-            if has_home(&stored::copies_of(&volume, &replica.service)) {
+            if home_of(&stored::copies_of(&volume, &replica.service)).is_some() {
                 volumes.push(volume);
             }
         }
@@ -581,8 +581,9 @@ impl Slot {
                 }
             }
 
-            // On any other node than its home, a volume gets the options of the spec. They usually
-            // describe shared storage, so the tie ends.
+            // If the task has left the node with the old plain volume, its new Engine creates the
+            // volume with the spec's options. They usually describe shared storage, so that copy
+            // is only a hint.
             let mut new = new.clone();
             let is_away = copies.first().is_some_and(|it| it.node_id != new.node_id);
             if is_away && self.replica.with_options.contains(&volume.name) {

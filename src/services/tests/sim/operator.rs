@@ -309,7 +309,6 @@ impl Operator<'_> {
         }
     }
 
-    /// Updates a node as `docker node update` does.
     /// Sets the role that constraints see. The simulation has no raft group for a manager to join.
     pub(super) async fn set_role(self, id: &str, role: NodeRole) -> Result<()> {
         let set = |tx: &mut Tx| -> Result<(), StoreError> {
@@ -324,6 +323,7 @@ impl Operator<'_> {
         written.map_err(|error| Status::unavailable(error.to_string()))
     }
 
+    /// Updates a node as `docker node update` does.
     pub(super) async fn update_node(self, id: &str, change: impl Fn(&mut NodeSpec)) -> Result<()> {
         let attempt = async || -> Result<()> {
             let node = self.node(id)?;

@@ -30,6 +30,20 @@ pub(crate) enum RunStatus {
 /// The task that determines each slot's result, by slot number and node ID.
 type SlotResults<'a> = HashMap<(u64, String), &'a Arc<Task>>;
 
+/// Returns the results of the current run. A slot's result is that of its completed task, or else
+/// that of its newest task.
+fn slot_results<'a>(job: &Service, tasks: &'a [Arc<Task>]) -> SlotResults<'a> {
+    let mut current = Vec::from_iter(tasks.iter().filter(|task| !is_stale_iteration(task, job)));
+    current.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
+
+    let mut slots = SlotResults::new();
+    for task in current {
+        let key = SlotKey::of(task, job);
+        slots.insert((key.slot, key.node_id), task);
+    }
+    slots
+}
+
 /// Determines the status of a job's current run from its tasks.
 pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatus, StoreError> {
     let workload = Workload::of(job);
@@ -47,25 +61,19 @@ pub(crate) fn run_status(source: &impl Source, job: &Service) -> Result<RunStatu
         return Ok(RunStatus::Idle);
     }
 
-    // A slot's result is that of its completed task, or else that of its newest task.
-    let mut slots = SlotResults::new();
-    let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
-    tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
+    let tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
     for task in &tasks {
         if is_active(task.desired_state, task::observed_state(task))
             || may_be_running(task, source.get::<Node>(&task.node_id)?.as_deref())
         {
             return Ok(RunStatus::Running);
         }
-        if !is_stale_iteration(task, job) {
-            let key = SlotKey::of(task, job);
-            slots.insert((key.slot, key.node_id), task);
-        }
     }
 
     if !workload.goal.has_tasks() {
         return Ok(RunStatus::Idle);
     }
+    let slots = slot_results(job, &tasks);
     if !needs_no_new_task(source, job, &slots)? {
         return Ok(RunStatus::Running);
     }
@@ -81,9 +89,8 @@ pub(super) fn blocking_task(
     job: &Service,
 ) -> Result<Option<Arc<Task>>, StoreError> {
     let mut blocking = Vec::new();
-    let mut slots = SlotResults::new();
     let mut tasks = source.find::<Task>(By::ServiceId(job.id.clone()))?;
-    tasks.sort_by_key(|task| (task::is_completed_job_task(task), task::creation_key(task)));
+    tasks.sort_by_key(|task| task::creation_key(task));
     for task in &tasks {
         let node = source.get::<Node>(&task.node_id)?;
         let node = node.as_deref();
@@ -94,16 +101,11 @@ pub(super) fn blocking_task(
         {
             return Ok(None);
         }
-
-        if !is_stale_iteration(task, job) {
-            let key = SlotKey::of(task, job);
-            slots.insert((key.slot, key.node_id), task);
-        }
     }
 
     let is_saturated = matches!(Workload::of(job).mode,
         Some(Mode::ReplicatedJob(mode)) if blocking.len() as u64 >= mode.max_concurrent);
-    if !is_saturated && !needs_no_new_task(source, job, &slots)? {
+    if !is_saturated && !needs_no_new_task(source, job, &slot_results(job, &tasks))? {
         return Ok(None);
     }
     Ok(blocking.first().map(|task| Arc::clone(task)))

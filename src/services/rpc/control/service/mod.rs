@@ -24,6 +24,7 @@ use crate::api::admin::{CredentialVersion, SharedDirectories, StoredUpdates};
 use crate::api::naming::runtime_name;
 use crate::api::network::{attachments, is_ingress, needs_ingress};
 use crate::api::release::{is_owned, selects_owned};
+use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
 use crate::api::{defaults, ids, pair, task, time};
 use crate::runtime::blocking;
@@ -70,10 +71,8 @@ impl ControlService {
         let service = self.write(write).await?;
 
         let message = |service| CreateServiceResponse { service };
-        let write = warnings::Write::Create {
-            twin: twin.filter(|_| !self.is_plan),
-        };
-        Ok(warnings::respond(self, service, write, message).await)
+        let twin = twin.filter(|_| !self.is_plan);
+        Ok(warnings::respond(self, service, None, Rollback::None, twin, message).await)
     }
 
     /// Returns a service that runs the same program on the same data as a new one, or fails if that

@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::writers::{Data, is_on_node};
+use super::writers::{data_name, is_on_node};
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::describe_volumes;
 use crate::api::types::{Annotations, ContainerSpec, Node, Service, ServiceSpec, Task};
 use crate::api::{constraint, pair, stack, task};
-use crate::services::model::volumes::servers::{image_name, keeps_data};
+use crate::services::model::volumes::servers::image_name;
 use crate::services::model::volumes::spec::{
     Affinity, data_mounts, is_database, is_local_volume, is_stateful, named_mounts,
 };
@@ -121,17 +121,17 @@ pub(crate) fn find<S: Source>(
             continue;
         }
 
-        // After the first warning, only a refusal is news.
+        // Once there is a warning, only a twin that must be refused is still of interest. That needs
+        // identical settings.
         let is_same = has_same_settings(container(new), container(&other));
         if found.is_some() && !is_same {
             continue;
         }
 
         let theirs = written_by(view, &other)?;
-        let may_refuse = is_same
-            && !Affinity::is_waived(new.spec())
-            && !Affinity::is_waived(other.spec())
-            && !(has_own_data(&written, &theirs) && has_own_data(&theirs, &written));
+        let is_waived = Affinity::is_waived(new.spec()) || Affinity::is_waived(other.spec());
+        let are_distinct = has_own_data(&written, &theirs) && has_own_data(&theirs, &written);
+        let may_refuse = is_same && !is_waived && !are_distinct;
         for own in &written {
             let Some(common) = theirs.iter().find(|it| it.source == own.source) else {
                 continue;
@@ -185,21 +185,21 @@ fn written_by(source: &impl Source, service: &Service) -> Result<Vec<Written>, S
         }));
     }
 
-    // Of the volumes that are recorded, only those with a home count: three web servers share their
-    // cache anyway.
+    // Add the other writable mounts, such as NFS volumes. Skip the local volumes: those of a stateful
+    // service were added above, and several replicas share theirs on purpose.
     let is_database = is_database(service.spec());
     for mount in data_mounts(service.spec().task()).take(MOUNTS_MAX) {
-        if let Some(data) = Data::of(mount)
+        if let Some(data) = data_name(mount)
             && !(is_local_volume(mount) && policy.is_recorded())
             && written
                 .iter()
                 .all(|it| it.target != Path::new(&mount.target))
         {
             written.push(Written {
-                source: data.name().into(),
+                source: data.into(),
                 target: mount.target.clone().into(),
-                is_on_node: is_on_node(mount) && policy.is_local(data.name()),
-                is_guarded: is_database && keeps_data(mount),
+                is_on_node: is_on_node(mount) && policy.is_local(data),
+                is_guarded: is_database,
             });
         }
     }

@@ -103,8 +103,7 @@ impl ControlService {
         let (service, old) = self.write(write).await?;
 
         let message = |service| UpdateServiceResponse { service };
-        let write = warnings::Write::Update { old, rollback };
-        Ok(warnings::respond(self, service, write, message).await)
+        Ok(warnings::respond(self, service, old, rollback, None, message).await)
     }
 }
 

@@ -48,31 +48,17 @@ const CONSTRAINTS_MAX: usize = 64;
 const HEALTH_RETRIES: u32 = 3;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The kind of a committed write.
-pub(super) enum Write {
-    Create {
-        twin: Option<Twin>,
-    },
-    Update {
-        /// The service before the update.
-        old: Option<Arc<Service>>,
-        rollback: Rollback,
-    },
-}
-
 /// Builds the response to a committed write.
 pub(super) async fn respond<T>(
     control: &ControlService,
     service: Arc<Service>,
-    write: Write,
+    old: Option<Arc<Service>>,
+    rollback: Rollback,
+    twin: Option<Twin>,
     message: impl FnOnce(Option<Service>) -> T,
 ) -> Response<T> {
     let store = &control.store;
     let container = service.spec().task().container();
-    let (twin, old, rollback) = match write {
-        Write::Create { twin } => (twin, None, Rollback::None),
-        Write::Update { old, rollback } => (None, old, rollback),
-    };
 
     // Start with the warnings about what this write has or has not set in motion.
     let mut texts: Vec<String> = Vec::new();
@@ -284,7 +270,7 @@ fn collect(
     texts.extend(rivals(view, service)?);
 
     // The remaining warnings concern local volumes that tie the service to a node.
-    if policy.affinity() == Affinity::None || policy.scale == Scale::Global {
+    if !policy.is_recorded() {
         return Ok(texts);
     }
     let Some(replica) = Replica::of_service(service, 1) else {

@@ -1,47 +1,29 @@
 //! Warnings about a second replica that writes to a service's data.
 //!
-//! A spec does not say whether it describes a database, and web servers share their files on
-//! purpose. So nothing is refused, and a warning is given only for the write that adds the writer.
+//! Several replicas may share their files on purpose, as web servers do. So nothing is refused, and
+//! a warning is given only for the write that adds the writer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::api::constraint;
+use crate::api::naming::{describe_volumes, is_directory};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{Mount, Node, Service, mount};
 use crate::api::{pair, task};
 use crate::services::model::volumes::directories::host_path;
+use crate::services::model::volumes::servers::keeps_data;
 use crate::services::model::volumes::spec::{Affinity, data_mounts, is_local_volume};
 use crate::storage::{By, ReadTx, StoreError};
 
-/// The data that a mount writes to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum_macros::Display)]
-pub(super) enum Data<'a> {
-    #[strum(to_string = "volume {0}")]
-    Volume(&'a str),
-    #[strum(to_string = "{0}")]
-    HostPath(&'a str),
-}
-
-impl<'a> Data<'a> {
-    /// Returns `None` for a cluster volume, whose writers the scheduler limits, and for a template
-    /// such as `data-{{.Task.Slot}}`, which exists to keep writers apart.
-    pub(super) fn of(mount: &'a Mount) -> Option<Data<'a>> {
-        let source = host_path(mount).unwrap_or(&mount.source);
-        if source.contains("{{") {
-            return None;
-        }
-        if host_path(mount).is_some() {
-            return Some(Data::HostPath(source));
-        }
-        (mount.r#type() == mount::Type::Volume).then_some(Data::Volume(source))
-    }
-
-    pub(super) fn name(self) -> &'a str {
-        match self {
-            Data::Volume(name) | Data::HostPath(name) => name,
-        }
-    }
+/// Returns the name of the volume, or the path of the directory, in which a mount keeps user data.
+///
+/// Returns `None` for a cluster volume, whose writers the scheduler limits, and for a template such
+/// as `data-{{.Task.Slot}}`, which exists to keep writers apart.
+pub(super) fn data_name(mount: &Mount) -> Option<&str> {
+    let volume = (mount.r#type() == mount::Type::Volume).then_some(mount.source.as_str());
+    let name = host_path(mount).or(volume)?;
+    (keeps_data(mount) && !name.contains("{{")).then_some(name)
 }
 
 /// Warns if a write makes several replicas share data, as when a database is scaled to 2.
@@ -68,6 +50,7 @@ pub(super) fn describe_replicas(
             shared = &shared - &common_data(old);
         }
         return Ok(shared.first().map(|data| {
+            let data = describe_volumes(&[data]);
             format!(
                 "service {name} runs several replicas on one node, which all write to {data}; if \
                  it is a database, that corrupts it: docker service scale {name}={node_count}"
@@ -79,17 +62,17 @@ pub(super) fn describe_replicas(
     if old.is_none_or(|old| task::replicas(old) != 1) {
         return Ok(None);
     }
-    let volume = shared.iter().find(|data| matches!(data, Data::Volume(_)));
+    let volume = shared.iter().find(|data| !is_directory(data));
     Ok(volume.map(|volume| {
         format!(
-            "service {name} now has {replicas} replicas, which share {volume} on one node and \
-             have separate copies on others; if it is a database: docker service scale {name}=1"
+            "service {name} now has {replicas} replicas, which share volume {volume} on one node \
+             and have separate copies on others; if it is a database: docker service scale {name}=1"
         )
     }))
 }
 
 /// Returns the data on a node's own disk that any two replicas on that node would both write to.
-fn common_data(service: &Service) -> BTreeSet<Data<'_>> {
+fn common_data(service: &Service) -> BTreeSet<&str> {
     let spec = service.spec();
     let mut ports = spec.endpoint().ports.iter();
     let has_host_port =
@@ -102,7 +85,7 @@ fn common_data(service: &Service) -> BTreeSet<Data<'_>> {
 
     data_mounts(spec.task())
         .filter(|mount| is_on_node(mount))
-        .filter_map(Data::of)
+        .filter_map(data_name)
         .collect()
 }
 
