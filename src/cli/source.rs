@@ -130,8 +130,9 @@ impl Source {
         }
 
         let passphrases = CaPassphrases::from_env()?;
+        let is_given = passphrases.is_set() || passphrases.has_file();
         ensure!(
-            !passphrases.is_set() || !is_locked(&passphrases),
+            !is_given || !is_locked(&passphrases),
             "the given KEK does not open the root CA key, without which no node can join or renew \
              its certificate; set SWARM_ROOT_CA_PASSPHRASE_FILE to a file with the passphrase that \
              the cluster had when this state was saved"

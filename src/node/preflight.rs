@@ -12,6 +12,7 @@ use crate::api::roles::Role;
 use crate::api::types::HeartbeatRequest;
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::identity::auth::authorize::removal_epoch;
+use crate::identity::auth::epoch::METADATA_EPOCH;
 use crate::identity::enroll::join::download_root;
 use crate::identity::enroll::start::read_subject;
 use crate::identity::tls::connect::{Address, connect_manager};
@@ -83,14 +84,18 @@ pub(crate) async fn check_join_flags(
             cluster_id: credentials.cluster_id().to_owned(),
         }),
         // A removal in another epoch was made by the other side of a split brain.
-        Ok(Some(Conflict::Removed { epoch }))
-            if local_epoch(dir, security)?.is_none_or(|local| local == epoch) =>
-        {
+        Ok(Some(Conflict::Removed {
+            epoch,
+            is_by_swarmd,
+        })) if local_epoch(dir, security)?.is_none_or(|local| local == epoch) => {
             tracing::warn!(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
-            unprotected::delete_own(dir, backup_dir, credentials.node_id()).await;
+            // After a revert, Docker's managers make no backups, so these may be the last ones.
+            if is_by_swarmd {
+                unprotected::delete_own(dir, backup_dir, credentials.node_id()).await;
+            }
             PendingJoin::default().write(dir)?;
             disposal::give_up(dir, Cause::NodeRemoved)?;
             Ok(IdentityState::Quarantined)
@@ -109,7 +114,7 @@ pub(crate) async fn check_join_flags(
 /// A conflict between the local identity and the cluster that the join flags name.
 enum Conflict {
     OtherCluster,
-    Removed { epoch: u64 },
+    Removed { epoch: u64, is_by_swarmd: bool },
 }
 
 /// Asks the manager at `addr` about this node. Returns `None` unless the response proves a
@@ -122,7 +127,11 @@ async fn probe(security: &SecurityConfig, addr: &str, token: &JoinToken) -> Opti
             let response = DispatcherClient::new(channel)
                 .heartbeat(HeartbeatRequest::default())
                 .await;
-            removal_epoch(&response.err()?).map(|epoch| Conflict::Removed { epoch })
+            let status = response.err()?;
+            Some(Conflict::Removed {
+                epoch: removal_epoch(&status)?,
+                is_by_swarmd: status.metadata().contains_key(METADATA_EPOCH),
+            })
         }
         Err(error) if error.is_untrusted() && !same_root => {
             download_root(&Address::tcp(addr), Some(&token.digest), security.clock())

@@ -221,6 +221,11 @@ impl CaPassphrases {
         })
     }
 
+    /// Returns true if the current passphrase comes from a file, even an empty one.
+    pub(crate) fn has_file(&self) -> bool {
+        matches!(self.current, Source::File { .. })
+    }
+
     pub(crate) fn has_current(&self) -> bool {
         !self.loaded.load().current.tidy.is_empty()
     }

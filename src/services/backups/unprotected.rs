@@ -204,7 +204,9 @@ fn lock_backup(listed: &ListedBackup, kek: &Kek) -> anyhow::Result<()> {
     let key = NodeKey::of_backup(&backup, &[])?;
     ensure!(key.private_key.is_some(), "its private key is damaged");
 
-    let content = key.encode(kek)?;
+    // The backup's own cluster is older than the key, and has no autolock. With the key's version,
+    // a restored node would ignore that cluster's setting, and the unlock keys that it gets later.
+    let content = key.encode(&Kek::new(kek.key().unwrap_or_default(), 0))?;
     let unlock_key = kek.key().and_then(UnlockKey::from_bytes);
     let locked = LockedKey {
         content: content.as_bytes(),

@@ -12,7 +12,7 @@ use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, stdo
 use crate::membership::leave::leave;
 use crate::recovery::failpoints::kill_at_failpoint;
 use crate::recovery::mistakes::{quarantined_copies, set_join_flags};
-use swarm_manager::identity::NodeKey;
+use swarm_manager::identity::{NodeKey, ParsedKeyFile};
 
 const VALUE: &str = "needle-of-the-secret!";
 
@@ -222,6 +222,35 @@ fn autolock_locks_the_earlier_scheduled_backups() {
         status["backups"]["unprotected"],
         serde_json::json!([manual])
     );
+}
+
+#[test]
+fn node_from_a_backup_that_was_locked_later_follows_its_own_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, scheduled) = start_one(dir.path());
+    let key = enable_autolock(std::slice::from_ref(&node));
+    wait_leaking(dir.path(), &[]);
+    node.stop();
+
+    let mut restored = Swarmd::prepare(&[]);
+    let plain_flags = restored.flags.clone();
+    let flags = write_unlock_key(&restored, &key);
+    let line = format!("restore {}", restored.state_dir().display());
+    stdout(swarm_db(&line, &scheduled, &flags)).unwrap();
+    restored.flags.extend(flags);
+    restored.flags.push("--force-new-cluster".to_owned());
+    restored.start_and_wait_ready();
+
+    // The restored cluster has no autolock, so its manager must start without a key.
+    let key_file = restored.state_dir().join("certificates/swarm-node.key");
+    wait_for("the key file is unlocked", TIMEOUT, || {
+        let parsed = ParsedKeyFile::parse(&fs::read(&key_file).unwrap()).unwrap();
+        (!parsed.is_locked()).then_some(()).ok_or_else(String::new)
+    });
+    restored.stop();
+    restored.flags = plain_flags;
+    restored.start_and_wait_ready();
+    enable_autolock(std::slice::from_ref(&restored));
 }
 
 #[test]

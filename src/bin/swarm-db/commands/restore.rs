@@ -108,10 +108,7 @@ fn report(backup: &Backup, adopted: Adopted, advice: &str, next: Remedy<'_>, dir
         );
     }
     if manifest.locked {
-        text.push_str(
-            "the node is locked: it needs the unlock key that was valid at the time of the \
-             backup\n",
-        );
+        text.push_str("the node is locked: it needs the unlock key that opens the backup\n");
     }
 
     let _ = writeln!(text, "next, {}", next.advice(dir));

@@ -182,7 +182,7 @@ fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<Exte
 
 /// Reads a PEM file.
 fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
-    let context = || format!("cannot read {}", file.display());
+    let context = || format!("cannot read {} as PEM", file.display());
     let pem = text::read(file).with_context(context)?.as_bytes().to_vec();
     if normalize_bundle(&pem).is_empty() {
         bail!("{}: it has no complete PEM block", context());

@@ -226,8 +226,10 @@ pub enum ManagerRemedy {
     #[strum(to_string = "`swarmctl ca rotate`")]
     RotateRoot,
     #[strum(
-        to_string = "in /etc/default/swarmd there, set SWARM_ROOT_CA_PASSPHRASE_FILE to a file \
-                     with the cluster's passphrase, then run `systemctl reload swarmd`"
+        to_string = "if you have just changed the passphrase, run `swarmctl cluster rotate-kek` \
+                     before any manager restarts; otherwise, in /etc/default/swarmd there, set \
+                     SWARM_ROOT_CA_PASSPHRASE_FILE to a file with the cluster's passphrase, then \
+                     run `systemctl reload swarmd`"
     )]
     SetRootPassphrase,
     #[strum(
