@@ -150,7 +150,8 @@ impl Shop {
 
     /// Waits until doctor, `explain` and `docker` say that the database waits for its home.
     fn assert_wait_is_explained(&self) {
-        let text = format!("volume shop_data on node {}", self.machines[HOME].host.name);
+        let (shared, home) = (self.shared.path().display(), &self.machines[HOME].host.name);
+        let text = format!("volume shop_data and directory {shared} on node {home}");
         for command in [
             "swarmctl doctor",
             "swarmctl service explain shop_db",

@@ -141,9 +141,14 @@ fn cluster_rows(names: &Names, volume: &ClusterVolumeSummary) -> Vec<Vec<String>
 
 async fn release(
     context: &mut Context,
-    volumes: Vec<String>,
+    mut volumes: Vec<String>,
     node: Option<String>,
 ) -> anyhow::Result<()> {
+    // A shell completes the path of a directory with a slash.
+    for name in &mut volumes {
+        name.truncate(name.trim_end_matches('/').len());
+    }
+
     let names = Names::load(context).await?;
     let listed = records(context).await?;
     let node_id = match node {

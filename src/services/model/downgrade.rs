@@ -106,7 +106,9 @@ pub(crate) fn variable_obstacles(view: &ReadTx, syntax: Syntax) -> Result<Vec<St
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
-    for service in view.find::<Service>(By::All)? {
+    let mut services = view.find::<Service>(By::All)?;
+    services.sort_by_cached_key(|service| service.spec().annotations().name.clone());
+    for service in services {
         let annotations = service.spec().annotations();
         let subject = format!("service {}", annotations.name);
         found.extend(new_labels(&subject, annotations));

@@ -17,7 +17,8 @@ use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::{
-    CreateServiceRequest, Resource, Service, Task, TaskState, UpdateServiceRequest,
+    CreateServiceRequest, RemoveServiceRequest, Resource, Service, Task, TaskState,
+    UpdateServiceRequest,
 };
 use crate::api::{task, time, warnings};
 use crate::identity::testutil::TestCluster;
@@ -97,7 +98,11 @@ pub(super) fn run_command(
         ("undeploy", [name]) => {
             let by_name = By::Name(name.clone());
             let stored = world.store.view(|view| view.find::<Service>(by_name))?;
-            world.remove::<Service>(&stored.first().ok_or("no such service")?.id);
+            let service_id = stored.first().ok_or("no such service")?.id.clone();
+            let request = Request::new(RemoveServiceRequest { service_id });
+            world
+                .runtime
+                .block_on(Control::remove_service(&control, request))?;
             Ok(Vec::new())
         }
         ("redeploy", [name]) => {

@@ -217,6 +217,7 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
             let annotations = spec.annotations.get_or_insert_default();
             annotations.labels.insert(value.to_owned(), String::new());
         }
+        "stopped" => crate::api::stack::set_stopped(spec, value == "true"),
         "port" if value == "none" => spec.endpoint = None,
         "port" => {
             let (mode, port) = value.split_once(':').ok_or("port=MODE:NUMBER[/udp]")?;

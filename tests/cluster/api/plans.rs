@@ -444,6 +444,7 @@ async fn warning_of_a_second_writer_does_not_depend_on_the_order_of_requests() {
             let mut spec = service(name);
             let container = &mut spec["TaskTemplate"]["ContainerSpec"];
             container["Args"] = json!([name.trim_end_matches(['1', '2'])]);
+            container["Env"] = json!([format!("NAME={name}")]);
             container["Mounts"] = json!([{ "Type": "volume", "Source": "data", "Target": "/d" }]);
             deploy.create("services", spec).await;
         }

@@ -23,7 +23,7 @@ use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::services::model::budget;
 use swarm_manager::services::model::csi::full_name;
 use swarm_manager::services::model::volumes::spec::{
-    Policy, follows_default, has_affinity, waits_by_default,
+    Policy, has_affinity, needs_home, waits_by_default,
 };
 
 use super::drivers::DriverUse;
@@ -107,11 +107,10 @@ impl Inventory {
         port.unwrap_or(pair::MIGRATION_PORT)
     }
 
-    /// Returns true if the service needs a home now, or as soon as it is scaled to one replica, and
-    /// neither a label nor a constraint says where it may run.
+    /// Returns true if the service needs a home now, or as soon as it is scaled to one replica.
     pub fn needs_home(&self, service: &Service) -> bool {
         let policy = self.policy(service).with_one_replica();
-        is_replicated(service) && follows_default(service, &policy)
+        is_replicated(service) && needs_home(service, &policy)
     }
 
     fn policy(&self, service: &Service) -> Policy {

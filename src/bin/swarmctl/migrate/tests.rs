@@ -252,6 +252,10 @@ fn migration_stops_if_no_manager_could_find_the_data_of_a_service() {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(AFFINITY_LABEL.into(), "none".into());
         }),
+        edited("strict", &|spec| {
+            let labels = &mut spec.annotations.get_or_insert_default().labels;
+            labels.insert(AFFINITY_LABEL.into(), "require".into());
+        }),
         edited("one-off", &|spec| {
             let restart = spec
                 .task
@@ -276,7 +280,7 @@ fn migration_stops_if_no_manager_could_find_the_data_of_a_service() {
     assert_eq!(
         about_data(&state),
         [
-            "Blocker: no task shows which node has the data of services: idle, pending",
+            "Blocker: no task shows which node has the data of services: idle, pending, strict",
             "Note: services will wait for the node with their data while it is down or drained: \
              running, pending"
         ]

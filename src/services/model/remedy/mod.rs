@@ -238,6 +238,8 @@ pub enum Remedy {
     /// Give a service the volume affinity `none`, because every node has its directories.
     DeclareShared {
         service: String,
+        /// Whether it is a database server, which that label would allow to start first.
+        is_database: bool,
     },
     /// Decide for each service with local volumes whether it may move to a node without its data.
     ChooseAffinity,
@@ -513,10 +515,20 @@ impl Remedy {
                  the local data, run `swarmctl service update --label-add {AFFINITY_LABEL}=prefer \
                  {service}`{IN_STACK_FILE}"
             ),
-            Remedy::DeclareShared { service } => format!(
-                "if every node has that path on shared storage, run `swarmctl service update \
-                 --label-add {AFFINITY_LABEL}=none {service}`{IN_STACK_FILE}"
-            ),
+            Remedy::DeclareShared {
+                service,
+                is_database,
+            } => {
+                let orders = if *is_database {
+                    " --update-order stop-first --rollback-order stop-first"
+                } else {
+                    ""
+                };
+                format!(
+                    "if every node has that path on shared storage, run `swarmctl service update \
+                     --label-add {AFFINITY_LABEL}=none{orders} {service}`{IN_STACK_FILE}"
+                )
+            }
             Remedy::ChooseAffinity => format!(
                 "give a proxy, a cache or a service on shared storage the label \
                  `{AFFINITY_LABEL}=prefer`, so that it moves, and a database \

@@ -122,13 +122,13 @@ pub(super) enum NeighborData {
 /// Decides which nodes a task's local volumes allow. `neighbors` finds the other services that use
 /// those volumes. It is called lazily, since a database that must run with its own data ignores
 /// them.
-pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor>) -> Decision {
+pub(super) fn decide(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) -> Decision {
     let affinity = facts.policy.affinity();
     if !facts.policy.is_recorded() {
         return Decision::ANYWHERE;
     }
     if facts.policy.scale == Scale::Job {
-        return decide_for_job(facts, &neighbors());
+        return decide_for_job(facts, &without_output(facts, neighbors()));
     }
 
     // The replica's own data decides, unless it has none or an operator has moved it elsewhere.
@@ -138,6 +138,26 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl FnOnce() -> Vec<Neighbor
     }
     if let Some(pinned) = follow_pin(facts.pin, &own) {
         return pinned;
+    }
+
+    // A backup container moves with its database, and leaves its earlier archives behind.
+    if facts.replica.follows_input(facts.policy) {
+        let mut writers = neighbors();
+        writers.retain(|it| {
+            let is_current = matches!(
+                it.data,
+                NeighborData::Home {
+                    is_current: true,
+                    ..
+                }
+            );
+            is_current && !is_directory(&it.volume)
+        });
+        let (inputs, _) = follow(facts, &writers);
+        let is_here = |input: &Home| own.iter().any(|(_, copy)| copy.node_id == input.node_id);
+        if !inputs.is_empty() && !inputs.iter().any(is_here) {
+            return decide_without_home(facts, &writers);
+        }
     }
 
     let homes = own.iter().map(|(volume, copy)| Home::new(volume, copy));
@@ -211,16 +231,19 @@ fn follow_pin(pin: Option<&VolumePin>, own: &[(&str, &DataCopy)]) -> Option<Deci
 fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let (mut homes, hints) = follow(facts, neighbors);
     let is_stateful = facts.replica.is_stateful(facts.policy);
-    if homes.is_empty() || !(is_stateful || facts.replica.is_reader()) {
+
+    // Several read-only replicas may not fit on the node with the data, so they are restricted to
+    // it only if their affinity label asks for that. If they only read a directory, such as one with
+    // certificates, every node probably has it, and they spread.
+    let may_wait = is_stateful || facts.policy.is_single() || facts.policy.label.is_some();
+    let has_reason = |home: &Home| may_wait || !home.is_of_directories();
+    if !homes.iter().any(has_reason) || !(is_stateful || facts.replica.is_reader()) {
         let own = facts.current_copies().map(|(_, copy)| copy.node_id.clone());
         let homes = homes.into_iter().map(|home| home.node_id);
         let ties = own.chain(homes).chain(hints).collect();
         return Decision::Anywhere { ties };
     }
 
-    // Several read-only replicas may not fit on the node with the data, so they are restricted to
-    // it only if their affinity label asks for that.
-    let may_wait = is_stateful || facts.policy.is_single() || facts.policy.label.is_some();
     if may_wait && facts.policy.affinity() == Affinity::Require {
         Decision::Require(homes.swap_remove(0))
     } else {
@@ -289,8 +312,27 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
         }
     }
 
-    let homes = [current, former, filled, excluded].into_iter().flatten();
+    // But the kind of the data counts for more. A renamed database goes to the volume that it writes
+    // to, although a service on another node writes the certificates that it reads.
+    let mut homes = Vec::from_iter([current, former, filled, excluded].into_iter().flatten());
+    homes.sort_by_key(|home| {
+        let is_written = home.volumes.iter().any(|name| facts.replica.writes(name));
+        let is_state = is_written && !facts.replica.follows_input(facts.policy);
+        (!is_state, home.is_of_directories())
+    });
     (by_node(homes), hints)
+}
+
+/// Drops the other users of the directories that a job writes to, if the job has other data to
+/// follow. A dump runs with its database, even if a service on another node also has `/backups`.
+fn without_output(facts: &Facts<'_>, mut neighbors: Vec<Neighbor>) -> Vec<Neighbor> {
+    let is_output = |it: &Neighbor| is_directory(&it.volume) && facts.replica.writes(&it.volume);
+    let is_followed =
+        |it: &Neighbor| matches!(it.data, NeighborData::Home { .. } | NeighborData::Pending);
+    if neighbors.iter().any(|it| is_followed(it) && !is_output(it)) {
+        neighbors.retain(|it| !is_output(it));
+    }
+    neighbors
 }
 
 /// Chooses nodes for a replicated job's task, which runs where services keep the volumes it mounts.

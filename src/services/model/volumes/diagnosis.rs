@@ -2,7 +2,7 @@
 
 use super::decision::{Decision, Home};
 use super::homes::{Homes, LeftData, MissedData};
-use super::spec::{Affinity, Replica, names_node};
+use super::spec::{Affinity, Replica, is_database, names_node};
 use crate::api::constraint::Constraint;
 use crate::api::task;
 use crate::api::types::{Service, ServiceSpec};
@@ -161,6 +161,7 @@ pub(crate) fn declare_shared(service: &Service, home: &Home) -> Option<Remedy> {
     let spec = service.spec();
     (home.is_of_directories() && !has_chosen(spec)).then(|| Remedy::DeclareShared {
         service: spec.annotations().name.clone(),
+        is_database: is_database(spec),
     })
 }
 

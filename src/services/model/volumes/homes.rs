@@ -189,7 +189,9 @@ impl Writers<'_> {
 
         (home.service != reader.service).then(|| MissedData {
             data: Home::new(volume, home),
-            is_followed: followed.is_some() && reader.writable.is_empty(),
+            is_followed: followed.is_some()
+                && (reader.writable.is_empty()
+                    || (reader.follows_input(policy) && !is_directory(volume))),
         })
     }
 }
@@ -760,10 +762,11 @@ impl Homes {
             };
             for (user, policy, node_id) in self.running_users(entry) {
                 let replica = &user.replica;
-                // Several replicas that write to volumes of their own are meant to spread.
+                // Several replicas are meant to spread if they write to volumes of their own, or
+                // only read a directory.
                 if !replica.writes(&key.volume)
                     && policy.is_local(&key.volume)
-                    && (policy.is_single() || replica.is_reader())
+                    && (policy.is_single() || (replica.is_reader() && !is_directory(&key.volume)))
                     && let Some(data) = of_volume.missed_by(&key.volume, replica, policy, node_id)
                 {
                     missed.entry(user.service_id.as_str()).or_insert(data);

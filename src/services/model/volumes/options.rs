@@ -11,14 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::copy::home_of;
 use super::decision::Home;
 use super::directories::host_path;
 use super::spec::{self, configured_mounts, expand, is_local_volume, named_volumes};
-use crate::api::admin::LocalVolume;
+use super::stored;
+use crate::api::admin::{LocalVolume, VolumeCopy};
 use crate::api::task;
-use crate::api::types::{Service, ServiceSpec, TaskSpec};
+use crate::api::types::{Mount, Service, ServiceSpec, TaskSpec};
 use crate::storage::dir::remedy::shell_word;
-use crate::storage::{Query, Source, StoreError};
+use crate::storage::{Query, Source, StoreError, Tx};
 
 /// Maximum number of a service's slots whose volume names are examined.
 const SLOTS_MAX: u64 = 16;
@@ -42,7 +44,7 @@ pub(crate) fn obstacle(
     let mut changed = Vec::new();
     for mount in configured_mounts(spec.task()) {
         let name = mount.source.as_str();
-        if before.get(name) != after.get(name) {
+        if before.get(name) != after.get(name) && !binds_as_before(source, service, mount)? {
             changed.push((name, spec::Source::Volume(name)));
         }
     }
@@ -78,6 +80,56 @@ pub(crate) fn obstacle(
         }
     }
     Ok(None)
+}
+
+/// Records the homes of a removed service's volumes with `o: bind` under their names too. The Engine
+/// keeps such a volume, and no spec says any longer which directory it stands for.
+pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    let owner = &service.spec().annotations().name;
+    for mount in configured_mounts(service.spec().task()) {
+        let Some([name, path]) = name_and_path(service, mount) else {
+            continue;
+        };
+        let mut copies = stored::copies_of(&stored::get(&*tx, &path, 1)?, owner);
+        copies.truncate(1);
+        if home_of(&copies).is_some() {
+            let mut volume = stored::get(&*tx, &name, 1)?;
+            stored::set_copies(&mut volume, owner, copies);
+            stored::trim_removed(&*tx, &mut volume)?;
+            stored::put(tx, &volume)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if a volume with `o: bind` has the same home under its name and under its path, as
+/// when a removed stack is deployed again unchanged.
+fn binds_as_before(
+    source: &impl Source,
+    service: &Service,
+    mount: &Mount,
+) -> Result<bool, StoreError> {
+    let Some([name, path]) = name_and_path(service, mount) else {
+        return Ok(false);
+    };
+    let named = stored::get(source, &name, 1)?.copies;
+    let bound = stored::get(source, &path, 1)?.copies;
+    let is_alias = |copy: &VolumeCopy| {
+        bound
+            .iter()
+            .any(|it| (&it.service, &it.node_id) == (&copy.service, &copy.node_id))
+    };
+    Ok(!named.is_empty() && named.iter().all(is_alias))
+}
+
+/// Returns the name and the path of the first replica's volume with `o: bind`.
+fn name_and_path(service: &Service, mount: &Mount) -> Option<[String; 2]> {
+    let places = [
+        spec::Source::Volume(&mount.source),
+        spec::Source::Directory(host_path(mount)?),
+    ];
+    let names = expand(&places, &service.id, service.spec().annotations(), 1);
+    Vec::from_iter(names.into_iter().flatten()).try_into().ok()
 }
 
 /// Warns if an update changes the driver or the options of a volume that has no home, such as the

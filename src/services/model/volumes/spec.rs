@@ -164,6 +164,8 @@ pub(crate) struct Replica {
     /// with a home, but an earlier version or a rollback may have done so. The Engine there still
     /// uses the local data, so the task keeps that home.
     pub with_options: Vec<String>,
+    /// Whether the replica is a well-known [database server](servers).
+    is_server: bool,
     pub constraints: Vec<String>,
 }
 
@@ -227,6 +229,7 @@ impl Replica {
             read_only: Vec::new(),
             per_slot: Vec::new(),
             with_options: with_options.into_iter().flatten().collect(),
+            is_server: servers::is_server(spec.container()),
             constraints: spec.placement().constraints.clone(),
         };
         for ((mount, name), next) in mounts.iter().zip(names).zip(names_of_next_slot) {
@@ -272,11 +275,22 @@ impl Replica {
         self.per_slot.iter().any(|name| policy.is_local(name))
     }
 
-    /// Returns true if the replica is there to read another service's data. It may write its output
-    /// to a host directory, as a backup container does.
+    /// Returns true if the replica is there to read another service's data.
     pub(crate) fn is_reader(&self) -> bool {
+        self.writable.is_empty() || self.writes_only_output()
+    }
+
+    /// Returns true if the replica reads a named volume and writes only to host directories, as a
+    /// backup container does. A database server that reads its certificates so is no such replica.
+    fn writes_only_output(&self) -> bool {
         let has_named = |names: &[String]| names.iter().any(|name| !is_directory(name));
-        self.writable.is_empty() || (has_named(&self.read_only) && !has_named(&self.writable))
+        has_named(&self.read_only) && !has_named(&self.writable) && !self.is_server
+    }
+
+    /// Returns true if the replica runs where the volume that it reads is written, even if its
+    /// directories have their home elsewhere. It would otherwise archive an empty or outdated volume.
+    pub(crate) fn follows_input(&self, policy: &Policy) -> bool {
+        self.writes_only_output() && self.with_options.is_empty() && policy.label.is_none()
     }
 
     /// Returns true if the replica should be tied to the node with its data. That tie then remains
@@ -304,8 +318,13 @@ pub fn is_stateful(service: &Service, policy: &Policy) -> bool {
 
 /// Returns true if the service is stateful and no one-off command, and neither a label nor a
 /// constraint says whether its tasks may leave their data.
-pub fn follows_default(service: &Service, policy: &Policy) -> bool {
-    policy.label.is_none()
+pub(crate) fn follows_default(service: &Service, policy: &Policy) -> bool {
+    policy.label.is_none() && needs_home(service, policy)
+}
+
+/// Returns true if only a recorded home can bring the service's tasks to their data.
+pub fn needs_home(service: &Service, policy: &Policy) -> bool {
+    !Affinity::is_waived(service.spec())
         && !policy.is_one_off
         && is_stateful(service, policy)
         && !names_node(service.spec().task())

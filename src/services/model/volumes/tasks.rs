@@ -67,7 +67,7 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     // A task that is on the wrong node is replaced only if it has not been told to start.
     let decision = slot.decide();
     let is_prepared = task.desired_state < RUNNING;
-    if task::is_placed(task) && !decision.allows(&task.node_id) {
+    if task::is_placed(task) && !slot.allows(&decision, &task.node_id) {
         return Ok(if is_prepared {
             Binding::Misplaced
         } else {
@@ -165,7 +165,7 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
     };
 
     let decision = slot.decide();
-    if !decision.allows(&task.node_id) {
+    if !slot.allows(&decision, &task.node_id) {
         return Ok(Verdict::Refuse);
     }
 
@@ -537,6 +537,12 @@ impl Slot {
             return Decision::ANYWHERE;
         }
         decide(&self.facts(), Vec::new)
+    }
+
+    /// Returns true if the task may start on a node. The scheduler may have sent it there to follow
+    /// the volume that it reads, which the `decision` by its own data does not know.
+    fn allows(&self, decision: &Decision, node_id: &str) -> bool {
+        decision.allows(node_id) || self.replica.follows_input(&self.policy)
     }
 
     /// Returns true if the task's node should bind the replica (a home), rather than only break

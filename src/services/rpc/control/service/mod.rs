@@ -148,6 +148,7 @@ pub(super) fn prepare_removal(tx: &mut Tx, service: &Service) -> ControlResult<(
         tx.delete::<Service>(&job.id)?;
     }
     pin::record_removal(tx, service)?;
+    options::record_removal(tx, service)?;
     tx.delete_record::<SharedDirectories>(&service.spec().annotations().name)?;
     tx.delete_record::<CredentialVersion>(&service.id)?;
     Ok(tx.delete_record::<StoredUpdates>(&service.id)?)

@@ -14,8 +14,8 @@ use super::writers::{data_name, is_on_node};
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::describe_volumes;
 use crate::api::types::{Annotations, ContainerSpec, Node, Service, ServiceSpec, Task};
-use crate::api::{constraint, pair, stack, task};
-use crate::services::model::volumes::servers::image_name;
+use crate::api::{constraint, pair, task};
+use crate::services::model::volumes::servers::{image_name, keeps_data};
 use crate::services::model::volumes::spec::{
     Affinity, data_mounts, is_database, is_local_volume, is_stateful, named_mounts,
 };
@@ -123,7 +123,7 @@ pub(crate) fn find<S: Source>(
 
         // Once there is a warning, only a twin that must be refused is still of interest. That needs
         // identical settings.
-        let is_same = has_same_settings(container(new), container(&other));
+        let is_same = has_same_settings(new, &other);
         if found.is_some() && !is_same {
             continue;
         }
@@ -163,12 +163,11 @@ fn has_own_data(own: &[Written], others: &[Written]) -> bool {
 }
 
 /// Returns the data of a service that may tolerate no second writer. A job, a one-off command and a
-/// service that is to run no task have none.
+/// service that is scaled to 0 have none. A stopped service has, since it starts with its stack.
 fn written_by(source: &impl Source, service: &Service) -> Result<Vec<Written>, StoreError> {
     let policy = stored::policy(source, service)?;
     let has_tasks = task::replicas(service) > 0 || task::is_global(service);
-    if !has_tasks || task::is_job(service) || policy.is_one_off || stack::is_stopped(service.spec())
-    {
+    if !has_tasks || task::is_job(service) || policy.is_one_off {
         return Ok(Vec::new());
     }
 
@@ -259,18 +258,30 @@ fn container(service: &Service) -> &ContainerSpec {
     service.spec().task().container()
 }
 
-/// Returns true if two containers of one program get the same command line, variables and files.
-/// The image's tag may differ, since a rename and an upgrade can come in one deploy.
-fn has_same_settings(a: &ContainerSpec, b: &ContainerSpec) -> bool {
-    fn inputs(container: &ContainerSpec) -> [BTreeSet<&String>; 3] {
+/// Returns true if two services of one program get the same command line, variables and files. The
+/// image's tag may differ, since a rename and an upgrade can come in one deploy.
+///
+/// Two database servers can share a volume only in different directories. So of their variables
+/// only paths count, such as `PGDATA`. A rename often changes another, such as `DB_HOST` in an
+/// `env_file` of the whole stack.
+fn has_same_settings(a: &Service, b: &Service) -> bool {
+    fn inputs(container: &ContainerSpec, are_servers: bool) -> [BTreeSet<&String>; 4] {
+        let variables = container.env.iter();
+        let files = container.mounts.iter().filter(|mount| !keeps_data(mount));
         [
-            container.env.iter().collect(),
+            variables
+                .filter(|it| !are_servers || it.contains("=/"))
+                .collect(),
+            files.map(|it| &it.source).collect(),
             container.secrets.iter().map(|it| &it.secret_name).collect(),
             container.configs.iter().map(|it| &it.config_name).collect(),
         ]
     }
+
+    let are_servers = is_database(a.spec()) && is_database(b.spec());
+    let (a, b) = (container(a), container(b));
     (&a.command, &a.args, &a.dir, &a.user) == (&b.command, &b.args, &b.dir, &b.user)
-        && inputs(a) == inputs(b)
+        && inputs(a, are_servers) == inputs(b, are_servers)
 }
 
 /// Returns true if two services run the same program, whatever its version and settings. A web

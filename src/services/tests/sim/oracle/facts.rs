@@ -484,10 +484,12 @@ impl Facts {
             node.spec().availability() == Availability::Drain
                 || matches!(node.status().state(), State::Down | State::Disconnected)
         };
-        // New labels or a new description can evict tasks too, by a constraint or a reservation.
+        // New labels, a new role or a new description can evict tasks too, by a constraint or a
+        // reservation.
         if old.as_ref().is_none_or(|old| {
             is_leaving(old)
                 || is_leaving(node)
+                || old.role != node.role
                 || old.description != node.description
                 || old.spec().annotations != node.spec().annotations
         }) {
