@@ -18,7 +18,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
-    Mount, Node, Resources, Service, Task, TaskSpec, TaskState, mount, node_status,
+    Mount, Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, mount, node_status,
 };
 use crate::api::{defaults, time};
 
@@ -84,6 +84,11 @@ pub(crate) fn is_serving(task: &Task) -> bool {
 pub(crate) fn awaits_start(task: &Task) -> bool {
     let accepted = TaskState::Accepted as i32;
     task.service_id.is_empty() && task.desired_state == accepted && observed_state(task) == accepted
+}
+
+/// Returns true if a status says that the task is still being prepared, but has met an error.
+pub(crate) fn is_failing_to_prepare(status: &TaskStatus) -> bool {
+    status.state() == TaskState::Preparing && !status.err.is_empty()
 }
 
 /// Returns true if the task failed or was rejected.
@@ -301,7 +306,7 @@ pub(crate) fn is_missing_image(error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::{NodeSpec, NodeStatus, RestartPolicy, TaskStatus};
+    use crate::api::types::{NodeSpec, NodeStatus, RestartPolicy};
 
     #[test]
     fn removed_down_and_drained_nodes_lose_their_tasks() {

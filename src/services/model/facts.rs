@@ -233,7 +233,8 @@ pub(crate) enum Origin {
 pub(crate) enum Interruption {
     #[strum(serialize = "")]
     WhileRunning,
-    /// The container vanished before it ran, as with `docker container prune`.
+    /// The container vanished before it ran, as with `docker container prune`, or the Engine
+    /// cancelled its creation.
     #[strum(serialize = "unstarted")]
     BeforeStart,
 }
@@ -348,7 +349,7 @@ impl<'a> Succession<'a> {
 
 /// The reason why the manager stops a task. It appears in `inspect` and in watch events, as a
 /// [`StopKind`] and a text. It is recorded with the change of the desired state, except that an
-/// eviction records its reason beforehand.
+/// evicted or stuck task gets its reason beforehand.
 #[derive(Debug, Clone, PartialEq, Eq, EnumDiscriminants)]
 #[strum_discriminants(name(StopKind), derive(Display, EnumString))]
 #[strum_discriminants(strum(serialize_all = "kebab-case"))]
@@ -376,6 +377,8 @@ pub(crate) enum StopReason {
     /// The task ended by itself, or could not be run.
     #[strum_discriminants(strum(serialize = "ended"))]
     Terminated,
+    /// The task's node has kept reporting an error while it prepared the task.
+    Stuck,
     /// The task's node is down. The value is a text such as "NODE_ID is down since TIME", whereas
     /// the next four variants have only the node ID.
     NodeDown(String),
@@ -407,6 +410,7 @@ impl StopReason {
             StopReason::Volume => "its volumes were released or are on another node".to_owned(),
             StopReason::TaskRemoved => "it was removed".to_owned(),
             StopReason::Terminated => "it terminated".to_owned(),
+            StopReason::Stuck => "its node kept failing to prepare it".to_owned(),
             StopReason::NodeDown(outage) => format!("node {outage}"),
             StopReason::NodeDrained(node) => format!("node {node} is drained"),
             StopReason::NodeRemoved(node) => format!("node {node} was removed"),

@@ -442,7 +442,11 @@ impl<M: ServiceMode> Orchestrator<M> {
         let may_have_to_leave = self.keeps_tasks.get(&task.node_id) != Some(&true)
             || was_evicted(task)
             || TaskFacts::is_released(task);
-        needs_restart(task, may_have_to_leave && !task.node_id.is_empty())
+        let may_be_stuck = task::is_failing_to_prepare(task.status());
+        needs_restart(
+            task,
+            may_be_stuck || (may_have_to_leave && !task.node_id.is_empty()),
+        )
     }
 
     fn update_pending_since(&mut self, now: Now) {

@@ -26,11 +26,12 @@ use crate::api::task::{self, READY, REJECTED, REMOVE, RUNNING};
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState};
 use crate::services::model::csi::{claims, state};
-use crate::services::model::facts::{TaskFacts, has_retry_left, was_evicted};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::filters::rejection::Reason;
 use crate::services::model::node_limits::truncate_text;
 use crate::services::model::progress::is_unplaceable;
 use crate::services::model::tasks::failures::CRASH_LOOP_FAILURES;
+use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::wait::{Cause, Waits};
 use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 
@@ -382,8 +383,7 @@ impl Fates<'_> {
     fn is_rejected(&self, task: &Task) -> bool {
         let reported = task::status_time(task).unwrap_or_default();
         task::observed_state(task) == REJECTED
-            && !has_retry_left(task)
-            && !was_evicted(task)
+            && is_own_failure(task)
             && (task::is_runnable(task) || !time::precedes(reported, self.started, self.now))
     }
 

@@ -99,6 +99,7 @@ fn apply(
             task.desired_state = task::started_state(task);
             TaskFacts::edit(task, |facts| facts.is_first = false)
         }),
+        Change::Abandon(task) => edit(tx, &task, |task| StopReason::Stuck.record(task)),
         Change::Stop(task, reason, _) => edit(tx, &task, |task| stop(task, SHUTDOWN, &reason)),
         Change::StopAsLast(task, reason) => edit(tx, &task, |task| {
             stop(task, SHUTDOWN, &reason);

@@ -22,6 +22,7 @@ pub(super) fn log_change(change: &Change) {
     let (task, reason): (&Task, _) = match change {
         Change::Create(task) => (task, None),
         Change::Admit(task)
+        | Change::Abandon(task)
         | Change::Keep(task)
         | Change::Link(task, _)
         | Change::Start(task)

@@ -91,6 +91,9 @@
 //! 6 on wait for that volume. After a restore on a new host, a database thus gets no container until
 //! its files have been copied, and does not move to another node either.
 //!
+//! **A task whose preparation has met an error goes no further than rule 5.** If the error lasts, the
+//! task is [abandoned](super::tasks::preparation), and rule 4 applies once its node has reported.
+//!
 //! **No task starts on a node without its data.** [`advance`] applies this rule, and not
 //! [`next()`], because the same check records the node as the home of the task's volumes. Suppose
 //! that `db.1` was prepared on node b, and its data has since been recorded on node a. The executor
@@ -339,6 +342,8 @@ pub(crate) enum Change {
     /// Replace the link from a successor to its predecessor.
     Link(Arc<Task>, Box<Succession<'static>>),
     Start(Arc<Task>),
+    /// Have the node give up a task that it keeps failing to prepare, which then counts as rejected.
+    Abandon(Arc<Task>),
     Stop(Arc<Task>, StopReason, Disruption),
     /// Stop a task that has exited for good, and order it after the newer tasks of its slot.
     StopAsLast(Arc<Task>, StopReason),

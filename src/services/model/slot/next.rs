@@ -291,6 +291,11 @@ fn next_for_task(
         return Ok(Step::Change(replacement.stop_old()));
     }
 
+    // A task that its node fails to prepare can neither start nor take over.
+    if let Some(step) = start::failed_preparation(source, task, input)? {
+        return Ok(step);
+    }
+
     // After a restore, wait until the task's volumes are known to have their data.
     if let Some(wait) = start::awaited_volume(source, task)? {
         return Ok(wait);

@@ -38,8 +38,9 @@
 //!   time for which a down node was silent, and lengthens it if the service asks for a backoff.
 //!
 //! The policy is about the program, so some tasks are replaced whatever it says: a task that was
-//! evicted, is not with its data or has lost a secret; one that its node never accepted; and one
-//! that was still waiting for a predecessor or a dependency, and has not failed by itself.
+//! evicted, is not with its data or has lost a secret; one that its node never accepted, or whose
+//! creation its Engine cancelled; and one that was still waiting for a predecessor or a dependency,
+//! and has not failed by itself.
 //!
 //! Three kinds of task are never replaced: a global task whose node is no longer eligible, which
 //! [`vacate`] stops too; a task of a job's earlier run, which is removed; and a job's task whose
@@ -131,7 +132,9 @@ use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::Shortage;
 use crate::services::model::drain;
-use crate::services::model::facts::{StopReason, Succession, TaskFacts, Trigger, was_evicted};
+use crate::services::model::facts::{
+    StopReason, Succession, TaskFacts, Trigger, was_evicted, was_interrupted,
+};
 use crate::services::model::progress::is_unplaceable;
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_back};
@@ -301,6 +304,11 @@ fn may_restart(
     let is_unused =
         delay::is_retried_at_once(old) || (old.desired_state == READY && !is_own_failure(old));
     if had_to_wait && is_unused {
+        return Ok(true);
+    }
+
+    // The Engine cancelled the creation of the container.
+    if task::observed_state(old) == REJECTED && was_interrupted(old) {
         return Ok(true);
     }
 

@@ -1,5 +1,6 @@
 //! The conditions under which a task may start, and the creation of a task in an empty slot.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::replace::Replacement;
@@ -7,12 +8,13 @@ use super::{Change, Changes, Input, Slot, Step, Wake, predecessors};
 use crate::api::release::is_attempt;
 use crate::api::stack;
 use crate::api::task::{self, READY};
-use crate::api::types::Task;
+use crate::api::types::{Node, Task};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::dependencies::RECHECK_INTERVAL;
 use crate::services::model::rollout::target::{self, NewTaskReason, Target};
 use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
+use crate::services::model::tasks::preparation;
 use crate::services::model::volumes::awaited;
 use crate::services::model::volumes::tasks::silent_home;
 use crate::services::model::wait::Cause;
@@ -22,6 +24,34 @@ use crate::storage::{Source, StoreError};
 /// Polling interval for a volume that is awaited after a restore. A change of the volume's record
 /// does not trigger reconciliation.
 const VOLUME_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the step for a task whose node reports an error while it prepares the task: a wait for
+/// the error to pass, then the task's abandonment, and then a wait for the node's report.
+pub(super) fn failed_preparation(
+    source: &impl Source,
+    task: &Arc<Task>,
+    input: &Input,
+) -> Result<Option<Step>, StoreError> {
+    if !task::is_failing_to_prepare(task.status()) && !preparation::is_abandoned(task) {
+        return Ok(None);
+    }
+
+    // A task that has a stop reason is abandoned already, or is about to be evicted.
+    let node = source.get::<Node>(&task.node_id)?;
+    let left = node
+        .filter(|_| TaskFacts::stop_detail(task).is_none())
+        .and_then(|node| preparation::time_left(task, &node, input.now));
+    if left == Some(Duration::ZERO) {
+        return Ok(Some(Step::Change(vec![Change::Abandon(Arc::clone(task))])));
+    }
+
+    let watched = [&task.id, &task.node_id, &task.service_id].map(String::clone);
+    Ok(Some(Step::wait(
+        task,
+        None,
+        Wake::OnChange(watched.into(), left),
+    )))
+}
 
 /// Returns a wait if, after a restore, the task's volume is not yet known to have its data, or the
 /// node with that data has not reported.

@@ -81,7 +81,7 @@ impl fmt::Display for Failures {
 /// Returns a task's error with its exit code, or an empty string if it has neither. Exit code 0
 /// counts as an error too, unless the task belongs to a job.
 pub fn cause(task: &Task) -> String {
-    if was_interrupted(task) {
+    if was_interrupted(task) && task::observed_state(task) != task::REJECTED {
         return "ended with a restart of its Engine".to_owned();
     }
 

@@ -11,8 +11,8 @@ use super::failures::inherit_one_shot;
 use crate::api::ids::new_id;
 use crate::api::task::{
     ASSIGNED, COMPLETE, NEW, READY, RUNNING, SHUTDOWN, has_stopped, is_completed_job_task,
-    is_disconnected, is_down, is_down_drained_or_removed, is_drained, is_global, is_job,
-    is_runnable, is_terminal, observed_state, writes_to_mount,
+    is_disconnected, is_down, is_down_drained_or_removed, is_drained, is_failing_to_prepare,
+    is_global, is_job, is_runnable, is_terminal, observed_state, writes_to_mount,
 };
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
 use crate::api::{pair, time};
@@ -177,13 +177,15 @@ pub fn edit(
 }
 
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the timestamp
-/// of the first report. If a task exits while its desired state is RUNNING, and not because its
+/// of the first report, and so does a repeated error during the preparation. If a task exits while its desired state is RUNNING, and not because its
 /// Engine or host restarted, its uptime is recorded. That uses the agent's clock, since the report
 /// may be late.
 pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
     let old = task.status.take().unwrap_or_default();
     if old.state == RUNNING && status.state == RUNNING {
         status.timestamp = old.timestamp;
+        status.applied_at = old.applied_at;
+    } else if is_failing_to_prepare(&old) && is_failing_to_prepare(&status) {
         status.applied_at = old.applied_at;
     } else if old.state == RUNNING
         && task.desired_state == RUNNING

@@ -6,4 +6,5 @@ pub(crate) mod eligibility;
 pub mod failures;
 pub(crate) mod history;
 pub mod lifecycle;
+pub(crate) mod preparation;
 pub(crate) mod slots;

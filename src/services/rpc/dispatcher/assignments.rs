@@ -53,6 +53,7 @@ use crate::services::model::csi::state::{can_unmount_released, current_secret, s
 use crate::services::model::facts::without_internal_labels;
 use crate::services::model::registries;
 use crate::services::model::restore::{self, Gate};
+use crate::services::model::tasks::preparation;
 use crate::services::model::variables;
 use crate::services::model::volumes::awaited;
 use crate::storage::{
@@ -197,7 +198,7 @@ impl AssignmentSet {
         source: &impl DependencySource,
     ) -> Result<bool, StoreError> {
         let state = task.status().state;
-        let mut shown = without_internal_labels(task.clone());
+        let mut shown = without_internal_labels(preparation::for_agent(task.clone()));
         let mut encoded = shown.encode_to_vec();
         let fingerprint = fingerprint(&encoded);
         let needs_dependencies = state <= TaskState::Running as i32;

@@ -22,6 +22,7 @@ use crate::services::model::csi::state::confirm_unpublished;
 use crate::services::model::facts::{Interruption, TaskFacts};
 use crate::services::model::restore::Inventory;
 use crate::services::model::tasks::lifecycle::with_status;
+use crate::services::model::tasks::preparation;
 use crate::services::model::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
@@ -172,10 +173,16 @@ fn store_report(
     let Some(task) = tx.get::<Task>(&report.task_id)? else {
         return Ok(Outcome::NotFound);
     };
-    if let Some(changed) = updated_task(&task, report, context) {
-        before_report(tx, &task, &report.status)?;
-        tx.update(changed)?;
+    let Some(mut changed) = updated_task(&task, report, context) else {
+        return Ok(Outcome::Done);
+    };
+
+    if preparation::is_cancellation(&*tx, &task, changed.status())? {
+        let interruption = Some(Interruption::BeforeStart);
+        TaskFacts::edit(&mut changed, |facts| facts.interruption = interruption);
     }
+    before_report(tx, &task, changed.status())?;
+    tx.update(changed)?;
     Ok(Outcome::Done)
 }
 
@@ -269,6 +276,7 @@ pub(crate) fn updated_task(
         };
         TaskFacts::edit(&mut task, |facts| facts.interruption = Some(interruption));
     }
+    preparation::reject_if_abandoned(&mut task, &mut status);
     Some(with_status(task, status))
 }
 

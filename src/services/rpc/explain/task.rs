@@ -68,6 +68,10 @@ pub(super) fn explain(
         explanation.help.push(help);
         engine_error = Some(failures.error);
     }
+    if task::is_failing_to_prepare(task.status()) {
+        explanation.summary += &format!("; its node reports: {}", explanation.error);
+        engine_error = Some(explanation.error.clone());
+    }
     if let Some(remedy) = engine_error.and_then(|error| TaskRemedy::for_engine_error(&error)) {
         explanation.help.push(remedy.to_string());
     }

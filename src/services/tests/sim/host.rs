@@ -162,6 +162,15 @@ pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = u32> {
         .map(|port| port.published_port)
 }
 
+/// A fault of Engine 29.7 that strikes one task while it is prepared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EngineFault {
+    /// The pull times out. The Engine keeps reporting that, and never pulls again.
+    PullTimeout,
+    /// The Engine rejects the task, because it has interrupted its own work.
+    Cancellation,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Preparing,
@@ -213,6 +222,7 @@ pub(super) struct Container {
     is_reported: bool,
     /// Whether the host lacks the image and cannot get it.
     is_pull_failing: bool,
+    fault: Option<EngineFault>,
     /// Whether the container was deleted while it was prepared. The Engine notices at its start.
     is_lost: bool,
     /// Whether the host lacked one of the task's secrets at the start, which then fails at once.
@@ -362,6 +372,16 @@ impl Container {
             Phase::Preparing if !is_attached => {
                 self.end(TaskState::Rejected, "node is missing network attachments")
             }
+            Phase::Preparing if self.fault == Some(EngineFault::PullTimeout) => {
+                // The text varies, as it does with the port of each name lookup.
+                let port = 40_000 + self.since.elapsed().as_secs() / 20;
+                let error = format!("failed to resolve reference: read udp :{port}: i/o timeout");
+                self.report(TaskState::Preparing, &error);
+                self.until = Some(Instant::now() + Duration::from_secs(1));
+            }
+            Phase::Preparing if self.fault == Some(EngineFault::Cancellation) => {
+                self.end(TaskState::Rejected, "Canceled: context canceled")
+            }
             Phase::Preparing if self.is_pull_failing => {
                 self.end(TaskState::Rejected, "No such image")
             }
@@ -457,6 +477,8 @@ pub(super) struct Host {
     pub foreign_ports: BTreeSet<u32>,
     /// Whether each new container takes at least as long as one of a large image.
     pub is_overloaded: bool,
+    /// The faults that strike the next tasks, one each.
+    pub engine_faults: Vec<EngineFault>,
     pub images: BTreeSet<String>,
     forged_reports: Vec<TaskStatusUpdate>,
     /// In the order of their assignment.
@@ -495,6 +517,7 @@ impl Host {
             reachable_services: BTreeSet::new(),
             foreign_ports: BTreeSet::new(),
             is_overloaded: false,
+            engine_faults: Vec::new(),
             images: BTreeSet::new(),
             forged_reports: Vec::new(),
             containers: Vec::new(),
@@ -709,6 +732,7 @@ impl Host {
             status: task.status().clone(),
             is_reported: false,
             is_pull_failing,
+            fault: None,
             is_lost: false,
             lacks_secret: false,
             env: task.spec().container().env.clone(),
@@ -729,6 +753,7 @@ impl Host {
                 if self.is_overloaded {
                     duration = duration.max(LARGE_PULL_TIME);
                 }
+                container.fault = self.engine_faults.pop();
                 container.enter(Phase::Preparing, Some(duration));
                 container.report(TaskState::Preparing, "");
             }
@@ -757,6 +782,9 @@ impl Host {
                 let before = container.phase;
                 container.step(&mut self.images, &surroundings);
                 if container.phase == before {
+                    if container.fault.is_some() {
+                        self.wake_agent.notify_one();
+                    }
                     break;
                 }
 

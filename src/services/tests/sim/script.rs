@@ -43,6 +43,7 @@
 //! | `join NODE [hostname=NAME] [arch=MACHINE]` | adds a host |
 //! | `unplug`, `plug-in`, `power-off`, `shut-down`, `boot`, `destroy NODE...` | changes hosts |
 //! | `prune`, `no-registry`, `registry NODE...` | deletes prepared containers; makes pulls fail, or work |
+//! | `pull-timeout`, `cancel-creation NODE...` | makes a fault of Engine 29.7 strike the node's next task |
 //! | `break SERVICE IMAGE` | makes new containers of that revision crash |
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
@@ -69,7 +70,8 @@ use tokio::runtime::{Builder, Runtime};
 use tonic::Status;
 
 use super::host::{
-    FILLED_VARIABLE, Host, Phase, SLOT_TEMPLATE, is_filled_variable, service_name, volume_mounts,
+    EngineFault, FILLED_VARIABLE, Host, Phase, SLOT_TEMPLATE, is_filled_variable, service_name,
+    volume_mounts,
 };
 use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
@@ -294,6 +296,12 @@ async fn run_command(
         "prune" => change_hosts(sim, args, Host::prune),
         "no-registry" => change_hosts(sim, args, |host| host.reaches_registry = false),
         "registry" => change_hosts(sim, args, |host| host.reaches_registry = true),
+        "pull-timeout" => change_hosts(sim, args, |host| {
+            host.engine_faults.push(EngineFault::PullTimeout)
+        }),
+        "cancel-creation" => change_hosts(sim, args, |host| {
+            host.engine_faults.push(EngineFault::Cancellation)
+        }),
         "boot" => change_hosts(sim, args, Host::boot),
         "destroy" => change_hosts(sim, args, Host::destroy),
         "forge" => {
