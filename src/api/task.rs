@@ -282,25 +282,62 @@ pub(crate) fn has_health_check(task: &Task) -> bool {
 /// The error of a task whose image could not be pulled, on Engines before 29.7.
 pub(crate) const MISSING_IMAGE: &str = "No such image";
 
-/// Returns whether a node's error is known to mean that the node could not pull the task's image.
+/// The part of a node's error which shows that a disk is full.
+pub(crate) const FULL_DISK: &str = "no space left on device";
+
+/// Returns whether a node's error is known to mean that the node could not pull the task's image,
+/// for another reason than a [full disk](is_full_disk).
 pub(crate) fn is_missing_image(error: &str) -> bool {
     // From version 29.7 on, an Engine reports why the pull failed. These are the beginnings of its
     // errors. Later in an error, the same words can come from a log driver or a plugin.
-    const PULL_ERRORS: [&str; 8] = [
-        // The registry lacks the repository, or the tag or platform.
+    const PULL_ERRORS: &[&str] = &[
+        MISSING_IMAGE,
+        // The registry lacks the repository, or the tag, platform or a layer.
         "pull access denied for ",
         "manifest for ",
+        "manifest unknown",
+        "name unknown",
+        "unknown blob",
+        "blob unknown",
         "no matching manifest for ",
-        // It refuses the login.
+        "no match for platform in manifest",
+        // It refuses the login, or limits the rate of pulls.
         "unauthorized: ",
+        "denied: ",
+        "toomanyrequests",
         // A request to it has failed, as for lack of a connection or a login.
         "Get \"http",
         "Head \"http",
+        "received unexpected HTTP status",
+        "error parsing HTTP ",
+        "error pulling image configuration",
         // The same faults with containerd's image store.
         "failed to resolve reference ",
+        "failed to authorize",
+        "failed to do request",
+        "failed to copy",
+        "unexpected status ",
         "error from registry: ",
     ];
-    error.starts_with(MISSING_IMAGE) || PULL_ERRORS.iter().any(|start| error.starts_with(start))
+    // These come from filling a new volume with the image's files.
+    const VOLUME_ERRORS: [&str; 2] = ["failed to copy file", "failed to copy xattr"];
+
+    let begins_with_any = |starts: &[&str]| starts.iter().any(|start| begins_with(error, start));
+    begins_with_any(PULL_ERRORS) && !begins_with_any(&VOLUME_ERRORS) && !is_full_disk(error)
+}
+
+/// Returns whether a node's error means that one of the node's disks is full.
+pub(crate) fn is_full_disk(error: &str) -> bool {
+    error.contains(FULL_DISK) || begins_with(error, "failed to extract layer")
+}
+
+/// Returns true if an error begins with `start`, perhaps after a class of errors. containerd puts
+/// one in front, such as `unknown: ` or `NotFound: `.
+fn begins_with(error: &str, start: &str) -> bool {
+    let is_class = |word: &str| word.chars().all(|c| c.is_ascii_alphabetic());
+    let mut classified = error.split_once(": ").into_iter();
+    error.starts_with(start)
+        || classified.any(|(class, rest)| is_class(class) && rest.starts_with(start))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::Quoted;
 use crate::api::admin::AwaitedVolume;
-use crate::api::task::is_missing_image;
+use crate::api::task::{is_full_disk, is_missing_image};
 
 /// A change to a service or to the cluster, whose details the operator chooses.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
@@ -80,6 +80,11 @@ pub enum TaskRemedy {
     )]
     CheckImage,
     #[strum(
+        to_string = "a disk of the node is full; free space there, for example with `docker image \
+                     prune --all` (a new Engine 29 keeps images in /var/lib/containerd)"
+    )]
+    FreeDisk,
+    #[strum(
         to_string = "deploy {dependency} in the same stack, or correct the label \
                      swarmmanager.after"
     )]
@@ -141,6 +146,60 @@ impl TaskRemedy {
         if error.contains("Pool overlaps") {
             return Some(TaskRemedy::RemoveLocalNetwork);
         }
+        if is_full_disk(error) {
+            return Some(TaskRemedy::FreeDisk);
+        }
         is_missing_image(error).then_some(TaskRemedy::CheckImage)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::model::tasks::failures::public_part;
+
+    /// Asserts the remedy for each error, also after its redaction for a limited role.
+    fn assert_remedy(errors: &[&str], expected: Option<TaskRemedy>) {
+        for error in errors {
+            assert_eq!(TaskRemedy::for_engine_error(error), expected, "{error}");
+            let shown = public_part(error).unwrap_or_default();
+            assert_eq!(TaskRemedy::for_engine_error(shown), expected, "{error}");
+        }
+    }
+
+    #[test]
+    fn failed_pull_gets_the_advice_for_an_image() {
+        let errors = [
+            r#"unknown: failed to resolve reference "r.test/a:1": 401 Unauthorized"#,
+            r#"NotFound: failed to resolve reference "r.test/a:1": not found"#,
+            "toomanyrequests: You have reached your pull rate limit",
+            "received unexpected HTTP status: 503 Service Unavailable",
+            "manifest unknown",
+            "manifest unknown: manifest unknown",
+            "unknown blob",
+            "denied: requested access to the resource is denied",
+            "failed to copy: httpReadSeeker: failed open: unexpected status code 502",
+            "error pulling image configuration: download failed after attempts=6: EOF",
+        ];
+        assert_remedy(&errors, Some(TaskRemedy::CheckImage));
+    }
+
+    #[test]
+    fn full_disk_is_told_from_a_missing_image() {
+        let errors = [
+            "failed to extract layer sha256:0a: write /var/lib/containerd/a: disk quota exceeded",
+            "failed to copy: write /var/lib/containerd/data: no space left on device",
+            "failed to register layer: write /bin/sh: no space left on device",
+        ];
+        assert_remedy(&errors, Some(TaskRemedy::FreeDisk));
+    }
+
+    #[test]
+    fn errors_of_volumes_and_log_drivers_get_no_advice_for_an_image() {
+        let errors = [
+            "failed to copy file info for /var/lib/docker/volumes/a: operation not permitted",
+            r#"starting container failed: Get "https://logs.test": EOF"#,
+        ];
+        assert_remedy(&errors, None);
     }
 }

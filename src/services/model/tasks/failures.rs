@@ -130,6 +130,9 @@ pub(crate) fn public_part(error: &str) -> Option<&str> {
     if error.starts_with(EXIT_ERROR) {
         return error.find(')').map(|end| &error[..=end]);
     }
+    if task::is_full_disk(error) {
+        return Some(task::FULL_DISK);
+    }
     task::is_missing_image(error).then_some(task::MISSING_IMAGE)
 }
 
