@@ -18,7 +18,7 @@ use crate::api::task::{
 };
 use crate::api::types::*;
 use crate::api::{pair, time};
-use crate::services::model::facts::TaskFacts;
+use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::restore::{self, PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::{Readiness, may_have_dependencies};
@@ -128,8 +128,8 @@ impl Scan for ListTasksRequest {
         let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
         let by = match (by, filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
-            // The index has the stored state, and a down node makes some tasks show another.
-            (By::All, _) if !presenter.down_node_ids.is_empty() => By::All,
+            // The index has the stored state, and some tasks may show another.
+            (By::All, _) if presenter.may_change_states() => By::All,
             // A lookup by state may scan all tasks, so for several states, scan once and filter.
             (By::All, _) if filters.desired_states.len() == 1 => filters
                 .desired_states()
@@ -163,6 +163,7 @@ impl Scan for ListTasksRequest {
 struct Presenter<'a> {
     tx: &'a ReadTx,
     now: Timestamp,
+    as_docker: bool,
     /// The sorted IDs of the down nodes, or none if the client sees the stored desired states.
     down_node_ids: &'a [String],
     unreported_ids: BTreeSet<String>,
@@ -182,6 +183,7 @@ impl<'a> Presenter<'a> {
         Ok(Presenter {
             tx,
             now,
+            as_docker,
             down_node_ids,
             unreported_ids: unreported_task_ids(tx)?,
             waits: Waits::new(tx, now),
@@ -206,7 +208,7 @@ impl<'a> Presenter<'a> {
     ///
     /// Docker shuts down every task of a node that is down, and tells its replacement to run.
     /// Proxies, monitors and job runners rely on that: they use the tasks whose desired state is
-    /// `running`. We differ in two ways, and the Docker API shows neither:
+    /// `running`. We differ in three ways, and the Docker API shows none of them:
     ///
     /// - We keep a stateful task, so that a lost link restarts no database. It is shown as shut
     ///   down until its node is back. A job's task is not, since Docker keeps it too; nor is a writer
@@ -214,6 +216,8 @@ impl<'a> Presenter<'a> {
     /// - We do not start a replacement before it has a node, since that could be the node on which
     ///   the old container still runs. It is shown as started, or a pinned service would seem to
     ///   have no task at all.
+    /// - We prepare a successor while its predecessor runs. It is shown as started, as Docker's is
+    ///   during its pull. Terraform would otherwise see only the old task, and report success.
     fn desired_state(&self, task: &Task) -> ControlResult<i32> {
         let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
         let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
@@ -224,6 +228,11 @@ impl<'a> Presenter<'a> {
             }
         }
 
+        let is_unstarted = task.desired_state == READY && !is_terminal(task);
+        if self.as_docker && is_unstarted && Succession::of(task).is_some() {
+            return Ok(started_state(task));
+        }
+
         let mut input = slot::Input::new(self.now, slot::Request::Continue);
         input.readiness = Some(&self.readiness);
         if self.may_await_down_node(task)
@@ -232,6 +241,12 @@ impl<'a> Presenter<'a> {
             return Ok(started_state(task));
         }
         Ok(task.desired_state)
+    }
+
+    /// Returns false if every task is certain to be shown with its stored desired state.
+    fn may_change_states(&self) -> bool {
+        let prepared = || self.tx.task_totals().sum(|desired, _| desired == READY);
+        !self.down_node_ids.is_empty() || (self.as_docker && prepared() > 0)
     }
 
     /// Returns false if the task is certain not to be shown as started before it is. Finding out
