@@ -1,7 +1,8 @@
 //! The swarm part of the Docker Engine API, versions 1.24 to 1.57.
 //!
 //! This module is a client of the manager's gRPC services. It translates JSON to protobuf messages
-//! and leaves their validation to the manager. Its only state is a buffer of recent events.
+//! and leaves their validation to the manager. Its only state is a buffer of recent events, and the
+//! lookups of images that have just failed.
 //! Intended differences from Docker Engine are listed in `docs/compatibility.md`.
 //!
 //! Request bodies and headers are never logged: they carry secrets and registry credentials.
@@ -16,6 +17,7 @@ pub mod lifecycle;
 mod listener;
 pub(crate) mod metrics;
 mod models;
+mod outages;
 pub(crate) mod plan;
 pub(crate) mod proxy;
 mod redact;
@@ -48,6 +50,7 @@ use crate::api::admin::Scope;
 use crate::identity::origin::Origin;
 use events::EventLog;
 use lifecycle::Lifecycle;
+use outages::Outages;
 use request::Call;
 use routes::Context;
 use routes::response::with_version_headers;
@@ -75,6 +78,7 @@ impl Api {
                 node,
                 lifecycle,
                 events,
+                outages: Arc::new(Outages::new()),
                 actor: Arc::default(),
             }),
             state_dir: None,

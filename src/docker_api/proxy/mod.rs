@@ -105,5 +105,15 @@ async fn look_up_digest(
     {
         request.headers_mut().insert(AUTH_HEADER, value);
     }
-    backends.engine.forward(request).await
+
+    let result = match backends.engine.forward(request).await {
+        Ok(response) => upstream::copy_error(response).await,
+        Err(error) => Err(error),
+    };
+    let error = match &result {
+        Ok((_, error)) => error.as_ref(),
+        Err(error) => Some(error),
+    };
+    backends.api.context.outages.record(image, error);
+    result.map(|(response, _)| response)
 }

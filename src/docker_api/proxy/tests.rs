@@ -425,6 +425,93 @@ async fn locked_host_answers_promptly_for_an_engine_that_waits_for_its_manager()
     assert!(info["DockerRootDir"].as_str().unwrap().starts_with('/'));
 }
 
+/// Deploys `image` with a digest, and then once more as the CLI does after its lookup has failed.
+/// Returns true if the service still has its digest and platforms.
+async fn keeps_digest_after_failed_lookup(pair: &Pair, image: &str) -> bool {
+    let pinned = json!({
+        "ContainerSpec": { "Image": format!("{image}@sha256:{}", "2".repeat(64)) },
+        "Placement": { "Platforms": [{ "OS": "linux" }] },
+    });
+    let spec = json!({ "Name": "shop", "TaskTemplate": pinned });
+    let (status, created) = pair.send("POST /services/create", spec).await;
+    assert_eq!(status, 201, "{created}");
+    let (_, before) = pair.call("GET /services/shop").await;
+
+    let (status, _) = pair.call(&format!("GET /distribution/{image}/json")).await;
+    assert!(status >= 400);
+    let version = before["Version"]["Index"].as_u64().unwrap_or_default();
+    let update = format!("POST /services/shop/update?version={version}");
+    let template = json!({ "ContainerSpec": { "Image": image } });
+    let spec = json!({ "Name": "shop", "Labels": { "new": "1" }, "TaskTemplate": template });
+    let (status, response) = pair.send(&update, spec).await;
+    assert_eq!(status, 200, "{response}");
+
+    let (_, after) = pair.call("GET /services/shop").await;
+    pair.call("DELETE /services/shop").await;
+    assert_eq!(after["Spec"]["Labels"]["new"], "1");
+    let is_kept = after["Spec"]["TaskTemplate"] == before["Spec"]["TaskTemplate"];
+    let warnings = response["Warnings"].to_string();
+    assert_eq!(warnings.contains("keeps sha256:222"), is_kept, "{warnings}");
+    is_kept
+}
+
+#[tokio::test]
+async fn update_keeps_its_digest_if_the_engine_finds_the_registry_out_of_service() {
+    let mut pair = Pair::start().await;
+    for (number, (status, message, is_kept)) in [
+        (
+            500,
+            "received unexpected HTTP status: 503 Service Unavailable",
+            true,
+        ),
+        (500, "toomanyrequests: too many requests", true),
+        (429, "error from registry: slow down", true),
+        (
+            500,
+            r#"Get "https://r.test/v2/": dial tcp: i/o timeout"#,
+            true,
+        ),
+        (500, "manifest unknown: manifest unknown", false),
+        (
+            500,
+            r#"Head "https://r.test/v2/a": no basic auth credentials"#,
+            false,
+        ),
+        (403, "denied", false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let error = Error::new(http::StatusCode::from_u16(status).unwrap(), message);
+        let engine = Router::new().fallback(move || std::future::ready(error.clone()));
+        let socket = pair.dir.path().join(format!("engine{number}"));
+        tokio::spawn(axum::serve(UnixListener::bind(&socket).unwrap(), engine).into_future());
+        pair.router = pair
+            .api
+            .clone()
+            .router(Some(Upstream::engine(socket)), None);
+
+        let kept = keeps_digest_after_failed_lookup(&pair, "shop:latest").await;
+        assert_eq!(kept, is_kept, "{message}");
+    }
+}
+
+#[tokio::test]
+async fn update_keeps_its_digest_if_the_manager_finds_the_registry_out_of_service() {
+    let mut pair = Pair::start().await;
+    pair.router = pair.api.clone().router(None, None);
+    for (status, is_kept) in [(503, true), (429, true), (404, false), (401, false)] {
+        let status = http::StatusCode::from_u16(status).unwrap();
+        let registry = Router::new().fallback(move || std::future::ready(status));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let image = format!("{}/shop:latest", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, registry).into_future());
+
+        let kept = keeps_digest_after_failed_lookup(&pair, &image).await;
+        assert_eq!(kept, is_kept, "{status}");
+    }
+}
+
 #[tokio::test]
 async fn plan_counts_an_image_as_missing_only_if_registry_and_engine_lack_it() {
     let mut pair = Pair::start().await;

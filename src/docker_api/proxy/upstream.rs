@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::response::Response;
 use http::header::{CONTENT_TYPE, HOST};
@@ -213,12 +213,27 @@ pub(super) fn request(method: Method, uri: &str, body: Body) -> Result<Request> 
     request.map_err(|error| Error::invalid(format!("invalid request: {error}")))
 }
 
+/// Returns a response unchanged, together with its error if its status is not 2xx.
+pub(super) async fn copy_error(response: Response) -> Result<(Response, Option<Error>)> {
+    if response.status().is_success() {
+        return Ok((response, None));
+    }
+
+    let (head, body) = response.into_parts();
+    let body = read_body(body).await?;
+    let error = Error::new(head.status, String::from_utf8_lossy(&body));
+    Ok((Response::from_parts(head, body.into()), Some(error)))
+}
+
+async fn read_body(body: Body) -> Result<Bytes> {
+    let bytes = axum::body::to_bytes(body, MAX_JSON_BYTES).await;
+    bytes.map_err(|error| Error::unavailable(format!("cannot read response: {error}")))
+}
+
 /// Decodes a JSON response. A status other than 2xx becomes an error.
 pub(crate) async fn decode(response: Response) -> Result<Value> {
     let status = response.status();
-    let body = axum::body::to_bytes(response.into_body(), MAX_JSON_BYTES).await;
-    let body =
-        body.map_err(|error| Error::unavailable(format!("cannot read response: {error}")))?;
+    let body = read_body(response.into_body()).await?;
     let value = serde_json::from_slice::<Value>(&body);
     if !status.is_success() {
         let value = value.unwrap_or_default();

@@ -25,6 +25,7 @@ use super::client::Client;
 use super::error::{Error, Result};
 use super::events::EventLog;
 use super::lifecycle::Lifecycle;
+use super::outages::Outages;
 use super::registry;
 use super::request::{ApiVersion, Call};
 use super::state::LocalNode;
@@ -40,6 +41,7 @@ pub(crate) struct Context {
     pub node: watch::Receiver<LocalNode>,
     pub lifecycle: Lifecycle,
     pub events: Arc<EventLog>,
+    pub outages: Arc<Outages>,
     pub actor: Arc<Actor>,
 }
 
@@ -119,7 +121,9 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
         ("GET", ["distribution", image @ .., "json"]) => {
             let image = image.join("/");
             let auth = cx.lookup_credential(&image, call.header("x-registry-auth"))?;
-            Ok(json(&registry::inspect(&image, &auth).await?))
+            let manifest = registry::inspect(&image, &auth).await;
+            cx.outages.record(&image, manifest.as_ref().err());
+            Ok(json(&manifest?))
         }
 
         ("GET", ["networks"] | ["networks", ""]) => networks::list(client.ok(), call).await,
@@ -141,8 +145,10 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
         ("GET", ["services"]) => services::list(client?, call).await,
         ("GET", ["services", id]) => services::inspect(client?, call, id).await,
         ("GET", ["services", id, "logs"]) => logs::of_service(client?, call, id).await,
-        ("POST", ["services", "create"]) => services::create(client?, call).await,
-        ("POST", ["services", id, "update"]) => services::update(client?, call, id).await,
+        ("POST", ["services", "create"]) => services::create(client?, &cx.outages, call).await,
+        ("POST", ["services", id, "update"]) => {
+            services::update(client?, &cx.outages, call, id).await
+        }
         ("DELETE", ["services", id]) => services::remove(client?, id).await,
 
         ("GET", ["tasks"]) => tasks::list(client?, call).await,

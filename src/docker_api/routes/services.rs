@@ -18,6 +18,7 @@ use crate::docker_api::filters::Filters;
 use crate::docker_api::models::{
     ServiceView, ToJson, decode_body, keep_inexpressible_fields, mode_name, runtime_name,
 };
+use crate::docker_api::outages::Outages;
 use crate::docker_api::registry;
 use crate::docker_api::request::Call;
 
@@ -73,12 +74,15 @@ pub(crate) async fn inspect(client: Client, call: &Call, reference: &str) -> Res
     Ok(json(&ServiceView::new(service, None, call.version)))
 }
 
-pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
+pub(crate) async fn create(client: Client, outages: &Outages, call: &Call) -> Result<Response> {
     let mut spec = read_spec(&client, call).await?;
     set_name_if_empty(&mut spec, format!("service_{:.8}", ids::new_id()));
     let dropped = drop_shared_alias(&client, &mut spec, &ServiceSpec::default()).await?;
-    let warning = prepare_image(&client, &mut spec, call, call.header("x-registry-auth")).await;
-    let warning = warning.or(dropped);
+    let auth = call.header("x-registry-auth");
+    let warning = pin_image(&client, outages, &mut spec, call, auth)
+        .await
+        .or(dropped);
+    set_credential(&mut spec, auth);
     let request = CreateServiceRequest { spec: Some(spec) };
     let response = client.control().create_service(request).await?;
     let warnings = all_warnings(warning, &response);
@@ -86,7 +90,12 @@ pub(crate) async fn create(client: Client, call: &Call) -> Result<Response> {
     Ok(created(&json!({ "ID": id, "Warnings": warnings })))
 }
 
-pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {
+pub(crate) async fn update(
+    client: Client,
+    outages: &Outages,
+    call: &Call,
+    reference: &str,
+) -> Result<Response> {
     let version = call.object_version("service")?;
     let rollback = match call.param("rollback") {
         "" | "none" => Rollback::None,
@@ -108,6 +117,12 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
     let dropped = drop_shared_alias(&client, &mut spec, &current).await?;
     set_name_if_empty(&mut spec, current.annotations().name.clone());
 
+    let unpinned = pin_image(&client, outages, &mut spec, call, &auth).await;
+    let warning = outages
+        .keep_digest(&mut spec, &current)
+        .or(unpinned)
+        .or(dropped);
+
     // The JSON form loses some protobuf details, such as whether an empty message is present. If
     // the client sent the spec or its task template back unchanged, keep the stored one. Otherwise
     // merely scaling a service that swarmctl or an Engine created would restart every task.
@@ -119,9 +134,7 @@ pub(crate) async fn update(client: Client, call: &Call, reference: &str) -> Resu
         spec.task = current.task;
     }
 
-    let warning = prepare_image(&client, &mut spec, call, &auth)
-        .await
-        .or(dropped);
+    set_credential(&mut spec, &auth);
     let request = UpdateServiceRequest {
         service_id: service.id,
         service_version: Some(version),
@@ -245,10 +258,23 @@ fn registry_auth(call: &Call, service: &Service) -> Result<String> {
     Ok(spec.task().container().pull_options().registry_auth.clone())
 }
 
-/// Stores the registry credentials in the spec. Clients older than API 1.30 do not pin images, so
-/// for them it also appends the digest to the image name. Returns a warning if the lookup fails.
-async fn prepare_image(
+/// Stores the registry credentials in the spec.
+fn set_credential(spec: &mut ServiceSpec, auth: &str) {
+    if let Some(task) = &mut spec.task
+        && let Some(task_spec::Runtime::Container(container)) = &mut task.runtime
+        && (!auth.is_empty() || container.pull_options.is_some())
+    {
+        container.pull_options = Some(PullOptions {
+            registry_auth: auth.into(),
+        });
+    }
+}
+
+/// Appends the digest to the image name for clients older than API 1.30, which do not pin images.
+/// Returns a warning if the lookup fails.
+async fn pin_image(
     client: &Client,
+    outages: &Outages,
     spec: &mut ServiceSpec,
     call: &Call,
     auth: &str,
@@ -256,18 +282,15 @@ async fn prepare_image(
     let Some(task_spec::Runtime::Container(container)) = &mut spec.task.as_mut()?.runtime else {
         return None;
     };
-    if !auth.is_empty() || container.pull_options.is_some() {
-        container.pull_options = Some(PullOptions {
-            registry_auth: auth.into(),
-        });
-    }
     let image = &container.image;
     if call.version.at_least(30) || image.contains('@') {
         return None;
     }
 
     let auth = client.lookup_credential(image, auth).unwrap_or_default();
-    let manifest = registry::inspect(image, &auth).await.unwrap_or_default();
+    let manifest = registry::inspect(image, &auth).await;
+    outages.record(image, manifest.as_ref().err());
+    let manifest = manifest.unwrap_or_default();
     let Some(digest) = manifest["Descriptor"]["digest"].as_str() else {
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node \
