@@ -113,7 +113,8 @@ impl ServiceMode for ReplicatedMode {
 
         // The occupied slots. For a scale-down, the slots to remove come last.
         let mut remaining = if desired < occupied {
-            slots::homes_first(slots::by_keep_priority(&slots.occupied), &data)
+            let spread = slots::by_keep_priority(&slots.occupied);
+            slots::homes_first(slots::spared_first(spread, &slots, &service), &data)
         } else {
             slots.occupied.keys().copied().collect()
         };

@@ -8,7 +8,7 @@ use prost_types::Timestamp;
 
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::RevisionState;
-use crate::api::change::{ChangeKind, normalize};
+use crate::api::change::normalize;
 use crate::api::release::command;
 use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::workload::{Phase, Workload};
@@ -29,14 +29,6 @@ pub(crate) fn for_spec(tx: &Tx, old: Option<&Service>, spec: &ServiceSpec) -> Op
         Some(old) if inputs(old.spec()) == inputs(spec) => Workload::of(old).hold,
         _ => Some(tx.stamp().version),
     }
-}
-
-/// Returns true if the service's release command has failed, and this change must not retry it.
-/// Scaling during an incident, for example, must not repeat a half-applied migration.
-pub(super) fn stays_paused(service: &Service, change: ChangeKind, new_hold: Option<u64>) -> bool {
-    let Workload { hold, phase, .. } = Workload::of(service);
-    let keeps_hold = new_hold.is_some() && new_hold == hold;
-    keeps_hold && phase.is_paused() && matches!(change, ChangeKind::Stop | ChangeKind::Scale)
 }
 
 /// Records whether the spec that is about to become the previous one still awaits its release

@@ -62,7 +62,7 @@ pub(crate) fn replace_spec(
     let mut old_state = stored::revision_state(&*tx, service)?;
     let new_hold = hold::for_spec(tx, Some(&*service), &spec);
     let still_paused_service =
-        hold::stays_paused(service, change, new_hold).then(|| service.clone());
+        stays_paused(service, &spec, change, new_hold).then(|| service.clone());
 
     // An update that changes no setting only retries a paused rollout. Any other begins a new one.
     if is_repeated {
@@ -118,6 +118,27 @@ pub(crate) fn replace_spec(
         rollout.set_proof(state);
         rollout.is_repeated = is_repeated && change != ChangeKind::Stop;
     })
+}
+
+/// Returns true if the service's rollout is paused, and the `change` to `spec` must not retry it.
+///
+/// Scaling never does. Each step of an autoscaler would otherwise give a bad release one more of the
+/// replicas that still serve, or repeat a half-applied migration. A failed release command is not
+/// repeated for a stop or a start either.
+fn stays_paused(
+    service: &Service,
+    spec: &ServiceSpec,
+    change: ChangeKind,
+    new_hold: Option<u64>,
+) -> bool {
+    let Workload { hold, phase, .. } = Workload::of(service);
+    let is_forced = spec.task().force_update != service.spec().task().force_update;
+    let is_retry = match change {
+        ChangeKind::Scale => is_forced,
+        ChangeKind::Stop => hold.is_none(),
+        _ => true,
+    };
+    phase.is_paused() && new_hold == hold && !is_retry
 }
 
 /// Decides whether the service's unconfirmed spec counts as good, now that `next` is replacing it.

@@ -107,6 +107,24 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
     ranked.into_iter().map(|(_, slot)| slot).collect()
 }
 
+/// Reorders replicas so that a scale-down keeps those that a paused update has spared. The others
+/// have the revision that failed, although they may be starting or running at this moment.
+pub(crate) fn spared_first(mut order: Vec<u64>, slots: &Slots, service: &Service) -> Vec<u64> {
+    if rollout::is_paused(service) {
+        let is_spared =
+            |task: &Arc<Task>| task::is_serving(task) && rollout::is_outdated(service, task, None);
+        order.sort_by_cached_key(|slot| {
+            !slots
+                .occupied
+                .get(slot)
+                .into_iter()
+                .flatten()
+                .any(is_spared)
+        });
+    }
+    order
+}
+
 /// Reorders replicas so that a scale-down keeps those with local data, lowest number first. Scaling
 /// up adds replicas in the same order, so the most recently used data returns.
 pub(crate) fn homes_first(mut slots: Vec<u64>, data: &BTreeMap<u64, SlotData>) -> Vec<u64> {
