@@ -163,7 +163,7 @@ pub fn server_address(domain: &str) -> &str {
 }
 
 /// Returns the [`canonical_domain`] of `text`, or `None` if it is not a valid registry host.
-pub(crate) fn parse_domain(text: &str) -> Option<String> {
+pub fn parse_domain(text: &str) -> Option<String> {
     const PATH: &str = "team/app";
     let text = text.to_ascii_lowercase();
     let reference = ImageRef::parse(&format!("{text}/{PATH}")).ok()?;

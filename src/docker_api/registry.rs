@@ -4,6 +4,7 @@
 //! Docker, a registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
 
 use std::net::IpAddr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use http::StatusCode;
 use http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use http_body_util::{BodyExt as _, Limited};
+use regex::Regex;
 use reqwest::{Client, RequestBuilder, Response, Url};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -18,12 +20,15 @@ use serde_json::{Value, json};
 use super::error::{Error, Result};
 use super::proxy::Upstream;
 use crate::api::image_ref::{ImageRef, parse_domain, registry_host, server_address};
+use crate::identity::tls::connect::is_untrusted;
 use crate::runtime::blocking;
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of any response: the largest manifest that registries are expected to support.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// The status of the error for a registry whose certificate is not trusted.
+const UNTRUSTED: StatusCode = StatusCode::BAD_GATEWAY;
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const MEDIA_TYPES: [&str; 4] = [
@@ -45,10 +50,11 @@ pub(crate) async fn inspect(image: &str, auth: &str) -> Result<Value> {
         describe(&repository, &reference).await
     };
     with_timeout(lookup).await.map_err(|error| {
-        Error::new(
-            error.status,
-            format!("cannot resolve image {image}: {error}"),
-        )
+        let message = format!("cannot resolve image {image}: {error}");
+        match error.status {
+            UNTRUSTED => Error::internal(message),
+            status => Error::new(status, message),
+        }
     })
 }
 
@@ -57,7 +63,9 @@ pub(crate) async fn inspect(image: &str, auth: &str) -> Result<Value> {
 pub enum LoginCheck {
     Accepted,
     Rejected(Error),
-    /// The registry could not be asked, or has failed.
+    /// The registry answers, but its certificate is not trusted, so it was not sent the password.
+    Untrusted(Error),
+    /// The registry could not be reached, or has failed.
     Unknown(Error),
 }
 
@@ -96,12 +104,27 @@ pub async fn check_login(
     let login = json!({ "username": username, "password": password, "serveraddress": address });
     match with_timeout(engine.post("/auth", Some(login))).await {
         Ok(_) => LoginCheck::Accepted,
-        // An Engine's own status for a rejection depends on the registry's kind of authentication.
-        Err(error) if error.message.to_lowercase().contains("unauthorized") => {
-            LoginCheck::Rejected(error)
-        }
+        Err(error) if error.message.contains("x509: ") => LoginCheck::Untrusted(error),
+        Err(error) if is_rejection(&error) => LoginCheck::Rejected(error),
+        Err(_) if cause.status == UNTRUSTED => LoginCheck::Untrusted(cause),
         Err(_) => LoginCheck::Unknown(cause),
     }
+}
+
+/// Returns true if an Engine's login has failed although the registry was in service.
+///
+/// A rejection has no fixed status or text. An Engine tries an insecure registry with HTTPS and then
+/// with HTTP, for example, and reports only the "400 Bad Request" of the second attempt.
+fn is_rejection(error: &Error) -> bool {
+    static NO_SERVICE: LazyLock<Regex> = LazyLock::new(|| {
+        let pattern = "(?i)dial tcp|connection re|timeout|timed out|deadline exceeded|EOF|\
+                       toomanyrequests|unavailable| (429|5[0-9][0-9]) ";
+        Regex::new(pattern).expect("the pattern is a valid constant")
+    });
+
+    // Status 503 means that the Engine is unreachable, and 404 or 501 that it is a bare manager.
+    let has_tried = matches!(error.status.as_u16(), 400 | 401 | 403 | 500);
+    has_tried && !NO_SERVICE.is_match(&error.message)
 }
 
 async fn with_timeout<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
@@ -143,11 +166,11 @@ impl Repository {
         // plain HTTP.
         let mut base = format!("https://{host}/v2/");
         let mut ping = client.get(&base).send().await;
-        if ping.is_err() && is_loopback(host) {
+        if ping.as_ref().is_err_and(|error| !is_untrusted(error)) && is_loopback(host) {
             base = format!("http://{host}/v2/");
             ping = client.get(&base).send().await;
         }
-        let ping = ping.map_err(internal_error)?;
+        let ping = ping.map_err(request_error)?;
 
         // Exchange the credentials for a token, if the registry asks for one. A host to which the
         // registry has redirected must not choose where the password goes.
@@ -229,7 +252,7 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
         )));
     }
 
-    let response = client.execute(request).await.map_err(internal_error)?;
+    let response = client.execute(request).await.map_err(request_error)?;
     let status = response.status();
     let message = format!("registry responded with {status}");
     match status {
@@ -331,6 +354,13 @@ fn is_loopback(registry: &str) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
+fn request_error(error: reqwest::Error) -> Error {
+    if is_untrusted(&error) {
+        return Error::new(UNTRUSTED, internal_error(error).message);
+    }
+    internal_error(error)
+}
+
 /// Returns status 500 with the chain of causes.
 fn internal_error(error: impl Into<anyhow::Error>) -> Error {
     Error::internal(format!("{:#}", error.into()))
@@ -397,6 +427,48 @@ mod tests {
             tokio::spawn(axum::serve(listener, router).into_future());
             let engine = Upstream::engine("/nonexistent".into());
             let check = check_login(&host, "user", "secret", &engine).await;
+            assert!(format!("{check:?}").starts_with(expected), "{check:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn engine_decides_on_a_login_at_a_self_signed_registry() {
+        let host = crate::identity::testutil::self_signed_server()
+            .await
+            .to_string();
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Upstream::engine(dir.path().join("absent"));
+        let check = check_login(&host, "user", "wrong", &engine).await;
+        assert!(matches!(check, LoginCheck::Untrusted(_)), "{check:?}");
+
+        let cases = [
+            (
+                "login attempt failed with status: 401 Unauthorized",
+                "Rejected",
+            ),
+            (
+                "login attempt failed with status: 400 Bad Request",
+                "Rejected",
+            ),
+            (
+                r#"Get "https://r.test/v2/": denied: access forbidden"#,
+                "Rejected",
+            ),
+            ("error parsing HTTP 403 response body", "Rejected"),
+            ("x509: certificate signed by unknown authority", "Untrusted"),
+            (
+                "login attempt failed with status: 502 Bad Gateway",
+                "Untrusted",
+            ),
+            ("dial tcp: i/o timeout", "Untrusted"),
+        ];
+        for (number, (message, expected)) in cases.into_iter().enumerate() {
+            let socket = dir.path().join(number.to_string());
+            let router = Router::new().fallback(move || async move { Error::internal(message) });
+            let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+            tokio::spawn(axum::serve(listener, router).into_future());
+
+            let check = check_login(&host, "user", "wrong", &Upstream::engine(socket)).await;
             assert!(format!("{check:?}").starts_with(expected), "{check:?}");
         }
     }

@@ -132,3 +132,32 @@ pub(crate) fn openssl_ok(dir: &Path, arguments: &[&str]) -> String {
     assert!(success, "openssl {arguments:?}: {text}");
     text
 }
+
+/// Starts a server on loopback that offers a self-signed certificate, and returns its address.
+pub(crate) async fn self_signed_server() -> std::net::SocketAddr {
+    use rustls_pki_types::pem::PemObject as _;
+    use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+
+    let dir = tempfile::tempdir().unwrap();
+    let request = "req -x509 -nodes -newkey ed25519 -subj /CN=a -keyout key -out cert";
+    openssl_ok(dir.path(), &Vec::from_iter(request.split(' ')));
+    let cert = CertificateDer::from_pem_file(dir.path().join("cert")).unwrap();
+    let key = PrivateKeyDer::from_pem_file(dir.path().join("key")).unwrap();
+    let provider = std::sync::Arc::new(super::tls::crypto_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![cert], key)
+        .unwrap();
+
+    let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let _ = acceptor.accept(stream).await;
+        }
+    });
+    address
+}

@@ -514,7 +514,16 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
 
 /// Finds the rustls error wrapped by an I/O error in the source chain.
 pub(crate) fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref())
+    causes(error).find_map(|cause| {
+        // An HTTP client wraps the I/O error of the handshake in another.
+        let inner: &(dyn Error + 'static) = cause.downcast_ref::<io::Error>()?.get_ref()?;
+        inner.downcast_ref().or_else(|| tls_error(inner))
+    })
+}
+
+/// Returns true if a connection has failed because the peer's certificate is not trusted.
+pub(crate) fn is_untrusted(error: &(dyn Error + 'static)) -> bool {
+    matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
 }
 
 /// The peer of an accepted connection, attached to each request as an extension. Cheap to clone.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
+use tonic::transport::Channel;
 
 use super::kind::read_input;
 use crate::context::Context;
@@ -12,6 +13,7 @@ use swarm_manager::api::admin::registries_client::RegistriesClient;
 use swarm_manager::api::admin::{
     CreateLoginRequest, DescribeRequest, ListLoginsRequest, RegistryLogin, RemoveLoginRequest,
 };
+use swarm_manager::api::image_ref::parse_domain;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::cli::output::{Row, print_rows, print_text_or_message, sanitize};
 use swarm_manager::docker_api::{LoginCheck, Upstream, check_login};
@@ -57,19 +59,30 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
                 password: input.trim_end_matches('\n').to_owned(),
             };
 
-            // Try the login first. Only a definite rejection keeps it from being stored.
+            // Try the login first. It is stored unchecked only if the registry is out of service,
+            // or if no login would be lost.
             let CreateLoginRequest {
                 host,
                 username,
                 password,
             } = &request;
             let check = check_login(host, username, password, &local_engine(context).await).await;
-            if let LoginCheck::Rejected(error) = &check {
-                bail!("cannot log in to {host}: {error}; check the user name and password");
+            match &check {
+                LoginCheck::Rejected(error) => {
+                    let cause = sanitize(&error.message);
+                    bail!("cannot log in to {host}: {cause}; check the user name and password");
+                }
+                LoginCheck::Untrusted(error) if has_login(&mut client, host).await? => bail!(
+                    "cannot log in to {host}: {}; copy the certificate of its CA to \
+                     /etc/docker/certs.d/{host}/ca.crt for this host's Engine or, to replace the \
+                     login unchecked, first run `swarmctl registry logout {host}`",
+                    sanitize(&error.message)
+                ),
+                _ => {}
             }
 
             let response = client.create_login(request).await?;
-            if let LoginCheck::Unknown(error) = check {
+            if let LoginCheck::Unknown(error) | LoginCheck::Untrusted(error) = check {
                 let cause = sanitize(&error.message);
                 eprintln!("Warning: the login is stored, but could not be checked: {cause}");
             }
@@ -86,6 +99,17 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
 
     let login = response.into_inner();
     print_text_or_message(context.format, &format!("{}\n", login.host), &login)
+}
+
+async fn has_login(client: &mut RegistriesClient<Channel>, host: &str) -> Result<bool> {
+    let logins = client.list_logins(ListLoginsRequest {}).await?;
+    let domain = parse_domain(host);
+    let mut hosts = logins
+        .into_inner()
+        .logins
+        .into_iter()
+        .map(|login| login.host);
+    Ok(hosts.any(|stored| parse_domain(&stored) == domain))
 }
 
 /// Returns the manager's paired Engine or, without one, the Engine that the `docker` CLI uses.
