@@ -3,7 +3,7 @@
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::Timestamp;
-use jiff::tz::{self, TimeZone};
+use jiff::tz::{self, TimeZone, TimeZoneDatabase};
 
 use crate::api::task;
 use crate::api::types::Service;
@@ -45,7 +45,7 @@ pub struct Schedule {
 
 impl Schedule {
     /// Parses an optional `CRON_TZ=ZONE`, which defaults to UTC, followed by five fields, six with
-    /// leading seconds, a name such as `@daily`, or `never`. An error shows the nearest valid form.
+    /// leading seconds, a name such as `@daily`, or `never`.
     pub fn parse(text: &str) -> Result<Schedule, Invalid> {
         if text.len() > TEXT_BYTES_MAX {
             let reason = format!("the schedule is longer than {TEXT_BYTES_MAX} bytes");
@@ -56,7 +56,7 @@ impl Schedule {
             Some(rest) => rest.split_once(char::is_whitespace).unwrap_or((rest, "")),
             None => ("UTC", text),
         };
-        let zone = TimeZone::get(zone).map_err(|_| unknown_zone(zone))?;
+        let zone = find_zone(tz::db(), zone).ok_or_else(|| unknown_zone(zone))?;
         if fields.trim().eq_ignore_ascii_case(NEVER) {
             return Ok(Schedule { cron: None, zone });
         }
@@ -66,11 +66,14 @@ impl Schedule {
             .fixed_time_rule(FixedTimeRule::NoWildcard)
             .build();
         let cron = parser.parse(fields).map_err(|error| {
+            // A guess at an invalid field could make the job run far too often, so we make none.
+            if let Some(corrected) = with_zone_prefix(&parser, fields) {
+                return Invalid(format!("{text:?} is not a schedule; write {corrected:?}"));
+            }
             Invalid(format!(
                 "{text:?} is not a schedule ({}); write [{ZONE_PREFIX}ZONE] [SECOND] MINUTE HOUR \
-                 DAY MONTH WEEKDAY, such as {:?}",
+                 DAY MONTH WEEKDAY, such as \"0 3 * * *\" for 03:00 each day",
                 error.to_string().trim_end_matches('.'),
-                nearest_fields(&parser, fields)
             ))
         })?;
         Ok(Schedule {
@@ -123,8 +126,16 @@ impl Schedule {
     }
 }
 
+/// Looks up a zone in the host's database, which may be newer than ours, and then in the bundled one.
+/// A job must run whichever manager leads, but Debian 13, for example, lacks `US/Eastern`.
+fn find_zone(host: &TimeZoneDatabase, name: &str) -> Option<TimeZone> {
+    let bundled = |_| TimeZoneDatabase::bundled().get(name);
+    host.get(name).or_else(bundled).ok()
+}
+
 fn unknown_zone(name: &str) -> Invalid {
-    let zones: Vec<String> = tz::db().available().map(|zone| zone.to_string()).collect();
+    let database = TimeZoneDatabase::bundled();
+    let zones: Vec<String> = database.available().map(|zone| zone.to_string()).collect();
     let city = format!("/{name}");
     let zones = zones.iter().map(String::as_str);
     let zone = zones.clone().find(|zone| zone.ends_with(&city));
@@ -132,18 +143,12 @@ fn unknown_zone(name: &str) -> Invalid {
     Invalid(format!("unknown time zone {name:?}; did you mean {zone}?"))
 }
 
-/// Suggests a valid cron expression for `text`, by putting `*` in place of each missing or invalid
-/// field.
-fn nearest_fields(parser: &CronParser, text: &str) -> String {
-    let given: Vec<&str> = text.split_whitespace().take(6).collect();
-    let mut fields = vec!["*"; given.len().max(5)];
-    for (index, field) in given.into_iter().enumerate() {
-        fields[index] = field;
-        if parser.parse(&fields.join(" ")).is_err() {
-            fields[index] = "*";
-        }
-    }
-    fields.join(" ")
+/// Corrects a schedule whose only fault is the way in which it names its zone, as with `TZ=`.
+fn with_zone_prefix(parser: &CronParser, text: &str) -> Option<String> {
+    let (first, fields) = text.trim().split_once(char::is_whitespace)?;
+    let zone = first.rsplit('=').next()?;
+    let is_valid = find_zone(tz::db(), zone).is_some() && parser.parse(fields).is_ok();
+    is_valid.then(|| format!("{ZONE_PREFIX}{zone} {fields}"))
 }
 
 #[cfg(test)]
@@ -189,11 +194,25 @@ mod tests {
     }
 
     #[test]
-    fn errors_show_the_nearest_valid_form() {
+    fn zone_that_the_host_lacks_is_bundled() {
+        let zone = find_zone(&TimeZoneDatabase::none(), "US/Eastern").unwrap();
+        assert_eq!(zone.to_offset(Timestamp::UNIX_EPOCH).seconds(), -5 * 3600);
+        let schedule = "CRON_TZ=US/Eastern 0 3 * * *";
+        assert_eq!(times(schedule, "2025-01-10T12:00:00Z", 1), ["11T08:00:00"]);
+    }
+
+    #[test]
+    fn errors_correct_only_what_is_certain() {
+        let in_berlin = r#"write "CRON_TZ=Europe/Berlin 0 3 * * *""#;
+        let example = r#"such as "0 3 * * *" for 03:00 each day"#;
         for (text, expected) in [
-            ("0 3 * *", r#"such as "0 3 * * *""#),
-            ("0 25 * * MON", r#"such as "0 * * * MON""#),
-            ("0 0 3 * * * 2030", r#"such as "0 0 3 * * *""#),
+            ("TZ=Europe/Berlin 0 3 * * *", in_berlin),
+            ("cron_tz=Europe/Berlin 0 3 * * *", in_berlin),
+            ("Europe/Berlin 0 3 * * *", in_berlin),
+            ("TZ=Nowhere 0 3 * * *", example),
+            ("0 3 * *", example),
+            ("0 25 * * MON", example),
+            ("0 0 3 * * * 2030", example),
             ("", "is not a schedule"),
             ("CRON_TZ=UTC", "is not a schedule"),
             ("*/0 * * * *", "is not a schedule"),

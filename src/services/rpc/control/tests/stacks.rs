@@ -320,7 +320,7 @@ async fn misspelled_settings_are_refused_with_the_nearest_valid_form() {
         ("SwarManager.schedule", "@daily", "swarmmanager.schedule?"),
         (affinity, "required", "did you mean require?"),
         (SCHEDULE_LABEL, "@daily", "replicated-job or global-job"),
-        (SCHEDULE_LABEL, "0 3", r#"such as "0 3 * * *""#),
+        (SCHEDULE_LABEL, "0 3", r#""0 3 * * *" for 03:00 each day"#),
         ("swarmmanager.restart-delay-max", "5", "such as 10m"),
         ("swarmmanager.update-deadline", "-5m", "such as 10m"),
         ("swarmmanager.run-deadline", "soon", "such as 10m"),
