@@ -1,11 +1,13 @@
 //! Cluster events: a watch on the local manager, converted to Docker's format and buffered.
 //!
 //! At startup, the buffer is refilled from the raft log. The log has neither the previous versions
-//! of objects nor the times of removals, so both are inferred from the surrounding events.
+//! of objects nor the times of removals, so both are inferred from the surrounding events. If the
+//! manager has caught up from a snapshot, the differences that it has made stand in for the missing
+//! part of the log.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -29,7 +31,8 @@ use crate::api::types::{
 use crate::api::versions::{former_name, is_hidden};
 use crate::api::{naming, time};
 use crate::services::model::workload::Phase;
-use crate::services::rpc::control::METADATA_APPLIED_INDEX;
+use crate::services::rpc::control::{DirectReader, METADATA_APPLIED_INDEX};
+use crate::services::rpc::watch::to_event;
 
 /// The number of past events kept for `?since=`, and the most that a subscriber may fall behind.
 const CAPACITY: usize = 1024;
@@ -77,11 +80,7 @@ impl EventLog {
         let _ = self.subscribers.lock().send(event);
     }
 
-    /// Disconnects all subscribers and forgets the past events, because the next ones are lost.
-    /// Otherwise `?since=` would return the events on both sides of the gap as one sequence.
-    fn reset(&self) {
-        let mut recent = self.recent.lock();
-        recent.clear();
+    fn disconnect_subscribers(&self) {
         *self.subscribers.lock() = broadcast::Sender::new(CAPACITY);
     }
 
@@ -89,32 +88,38 @@ impl EventLog {
     /// version that it delivered. If the raft log no longer reaches back that far, subscribers are
     /// disconnected, since they would miss events.
     ///
-    /// So are the subscribers that a restarted manager gets before it has reached a leader. The
-    /// changes that the manager has missed are news to them, but cannot be told from older ones. A
-    /// node that becomes a manager only later has missed nothing: as with Docker, a stream stays
-    /// open across `docker swarm init`, a join and a promotion.
+    /// So are the subscribers that a restarted node gets before it has reached a leader as a manager.
+    /// The changes that it has missed are news to them, but cannot be told from older ones. That
+    /// includes a worker, which may have been a manager before. A new node has missed nothing: as
+    /// with Docker, a stream stays open across `docker swarm init`, a join and a promotion.
     pub(crate) async fn record(self: Arc<Self>, mut node: watch::Receiver<LocalNode>) {
         let has_started = |node: &LocalNode| {
             use NodeState::{Inactive, Manager, Worker};
             matches!(node.state, Inactive | Worker | Manager(_))
         };
-        let was_manager = match node.wait_for(has_started).await {
-            Ok(node) => node.is_restarted && matches!(node.state, NodeState::Manager(_)),
+        let gap = match node.wait_for(has_started).await {
+            Ok(node) => match node.state {
+                NodeState::Inactive => Gap::None,
+                _ if node.is_restarted => Gap::Certain,
+                NodeState::Worker => Gap::None,
+                _ => Gap::Possible,
+            },
             Err(_) => return,
         };
 
         let mut recorder = Recorder {
-            has_gap: was_manager,
+            gap,
             ..Recorder::default()
         };
         loop {
-            let Ok(channel) = node.borrow_and_update().state.channel() else {
+            let local = node.borrow_and_update().clone();
+            let Ok(channel) = local.state.channel() else {
                 if node.changed().await.is_err() {
                     return;
                 }
                 continue;
             };
-            let result = recorder.run(&self, &channel).await;
+            let result = recorder.run(&self, &channel, &local.reader).await;
             tracing::debug!(?result, "event watch ended");
             tokio::select! {
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}
@@ -122,6 +127,16 @@ impl EventLog {
             }
         }
     }
+}
+
+/// The changes that the current subscribers miss when recording begins anew.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Gap {
+    #[default]
+    None,
+    /// They miss some, unless the whole of the cluster's raft log is replayed.
+    Possible,
+    Certain,
 }
 
 /// The progress of recording one cluster's events.
@@ -138,32 +153,23 @@ struct Recorder {
     undated: Vec<Event>,
     /// The last seen values of each node and service, by ID.
     tracked: HashMap<String, TrackedValues>,
-    /// Whether events were lost, and the subscribers have yet to be disconnected.
-    has_gap: bool,
+    gap: Gap,
 }
 
 impl Recorder {
     /// Records events until the watch ends.
-    async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
+    async fn run(
+        &mut self,
+        log: &EventLog,
+        channel: &Channel,
+        reader: &Weak<DirectReader>,
+    ) -> Result<(), Status> {
         let (cluster_id, applied_index) = cluster_id_and_applied_index(channel).await?;
 
-        // Subscribers learn of a gap only now that its end is known. A client that reconnected
-        // earlier would miss the changes up to `applied_index`, which count as past events.
-        if std::mem::take(&mut self.has_gap) {
-            log.reset();
-        }
-
         let mut replay_end = 0;
-        // On first contact with a cluster, start with the recent changes in its raft log.
-        if cluster_id != self.cluster_id {
-            let started_at = time::now();
-            let index = replay_start(channel, applied_index).await;
-            *self = Recorder {
-                cluster_id,
-                index,
-                started_at,
-                ..Default::default()
-            };
+        if cluster_id != self.cluster_id || self.gap == Gap::Certain {
+            self.begin(log, channel, reader, cluster_id, applied_index)
+                .await?;
             replay_end = applied_index;
         }
 
@@ -174,17 +180,71 @@ impl Recorder {
         // Skip the past events even if replaying them failed, so that they cannot block new ones.
         self.index = self.index.max(replay_end);
 
-        // The changes to resume from are no longer available, so start afresh in the next run.
+        // The changes to resume from are no longer available, so begin anew in the next run.
         if let Err(error) = &result
             && error.code() == Code::OutOfRange
         {
             tracing::warn!(%error, "cannot resume event watch");
-            *self = Recorder {
-                has_gap: true,
-                ..Default::default()
-            };
+            self.gap = Gap::Certain;
         }
         result
+    }
+
+    /// Begins to record a cluster, on first contact or after a gap. Records the differences that a
+    /// snapshot has made, and goes back to the recent changes in the raft log.
+    async fn begin(
+        &mut self,
+        log: &EventLog,
+        channel: &Channel,
+        reader: &Weak<DirectReader>,
+        cluster_id: String,
+        applied_index: u64,
+    ) -> Result<(), Status> {
+        // This succeeds only once the manager has caught up, and so has installed any snapshot.
+        watch_from(channel, applied_index).await?;
+        let started_at = time::now();
+        let is_same_cluster = cluster_id == self.cluster_id;
+        let catch_up = reader.upgrade().and_then(|reader| reader.take_catch_up());
+        let catch_up = catch_up.filter(|it| !is_same_cluster || it.to_index > self.index);
+
+        let recent = applied_index.saturating_sub(REPLAY_ENTRIES);
+        let wanted = catch_up.as_ref().map_or(recent, |it| it.to_index);
+        let index = replay_start(channel, wanted, applied_index).await;
+
+        // Subscribers learn of a gap only now that its end is known. A client that reconnected
+        // earlier would miss the changes up to `applied_index`, which count as past events.
+        let has_gap = match self.gap {
+            Gap::None => false,
+            Gap::Possible => catch_up.is_some() || recent > 0,
+            Gap::Certain => true,
+        };
+        if has_gap {
+            // `?since=` must not return the events on both sides of a gap as one sequence.
+            let is_bridged = is_same_cluster
+                && catch_up
+                    .as_ref()
+                    .is_some_and(|it| it.from_index > 0 && it.to_index >= index);
+            if !is_bridged {
+                log.recent.lock().clear();
+            }
+            log.disconnect_subscribers();
+        }
+
+        // From now on, this is a node that has been a manager, should it ever join another cluster.
+        *self = Recorder {
+            cluster_id,
+            index,
+            started_at,
+            gap: Gap::Possible,
+            ..Recorder::default()
+        };
+        let changes = catch_up.into_iter().flat_map(|it| it.changes);
+        for change in changes.filter_map(|change| to_event(&change, /* include_old */ true)) {
+            self.add(log, change, /* replayed */ true);
+            // The changes that follow a removal here may have happened before it.
+            self.release_undated(log, started_at);
+        }
+        Ok(())
     }
 
     /// Records the changes after `self.index`. Those up to `replay_end` are marked as replayed.
@@ -198,20 +258,24 @@ impl Recorder {
         while let Some(message) = self.next_message(log, &mut stream).await? {
             self.index = message.version.map_or(self.index, |version| version.index);
             for change in message.events {
-                let object = change.object.as_ref().and_then(|o| o.object.as_ref());
-                if let Some(Object::Node(node)) = object
-                    && pair::engine_id(node).is_some()
-                {
-                    // This `swarmd` is paired with an Engine, and clients see only the Engine's
-                    // node. Also drop the `swarmd` node's events from before the pairing.
-                    log.recent.lock().retain(|event| event.id != node.id);
-                    self.tracked.remove(&node.id);
-                } else if let Some(event) = self.convert(change, self.index <= replay_end) {
-                    self.publish(log, event);
-                }
+                self.add(log, change, self.index <= replay_end);
             }
         }
         Ok(())
+    }
+
+    fn add(&mut self, log: &EventLog, change: watch_message::Event, replayed: bool) {
+        let object = change.object.as_ref().and_then(|o| o.object.as_ref());
+        if let Some(Object::Node(node)) = object
+            && pair::engine_id(node).is_some()
+        {
+            // This `swarmd` is paired with an Engine, and clients see only the Engine's node. Also
+            // drop the `swarmd` node's events from before the pairing.
+            log.recent.lock().retain(|event| event.id != node.id);
+            self.tracked.remove(&node.id);
+        } else if let Some(event) = self.convert(change, replayed) {
+            self.publish(log, event);
+        }
     }
 
     /// Waits for the watch's next message. Releases the undated removals if none comes at once.
@@ -341,10 +405,10 @@ async fn cluster_id_and_applied_index(channel: &Channel) -> Result<(String, u64)
         .ok_or_else(|| Status::unavailable("cluster is not initialized yet"))
 }
 
-/// Finds the oldest index within [`REPLAY_ENTRIES`] of `applied_index` that has not been compacted,
-/// by binary search.
-async fn replay_start(channel: &Channel, applied_index: u64) -> u64 {
-    let mut low = applied_index.saturating_sub(REPLAY_ENTRIES);
+/// Finds the oldest index from `wanted` to `applied_index` that has not been compacted, by binary
+/// search.
+async fn replay_start(channel: &Channel, wanted: u64, applied_index: u64) -> u64 {
+    let mut low = wanted;
     let mut high = applied_index;
     let mut probe = low;
     while low < high {
@@ -563,10 +627,16 @@ mod tests {
             ..Recorder::default()
         };
         store.proposer().compact(store.applied());
-        let status = recorder.run(&log, &channel).await.unwrap_err();
+        let status = recorder
+            .run(&log, &channel, &Weak::new())
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Code::OutOfRange, "{status}");
 
-        recorder.run(&log, &channel).await.unwrap_err();
+        recorder
+            .run(&log, &channel, &Weak::new())
+            .await
+            .unwrap_err();
         assert!(matches!(
             subscriber.try_recv(),
             Err(broadcast::error::TryRecvError::Closed)
@@ -574,11 +644,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_restarted_manager_disconnects_its_early_subscribers() {
+    async fn only_a_restarted_node_disconnects_its_early_subscribers() {
         for (is_restarted, state, stays_open) in [
             (true, NodeState::Pending, false),
             (true, NodeState::Locked, false),
-            (true, NodeState::Worker, true),
+            (true, NodeState::Worker, false),
+            (false, NodeState::Worker, true),
             (false, NodeState::Inactive, true),
             (false, NodeState::Pending, true),
         ] {

@@ -60,6 +60,7 @@ pub use open::{OpenError, RaftStoreOptions, RaftStores};
 pub use records::{Query, Record, RecordTable, Stored};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
+pub(crate) use store::catch_up::CatchUp;
 pub(crate) use store::history::{ResumeError, ResumedWatch};
 pub(crate) use store::proposal::{Position, Proposal, Proposer};
 pub(crate) use store::{Batch, Guarded, Source};

@@ -11,6 +11,7 @@
 pub(crate) mod apply;
 pub(super) mod batch;
 mod cache;
+pub(super) mod catch_up;
 pub(super) mod history;
 pub(super) mod load;
 mod overlay;
@@ -41,6 +42,7 @@ use super::watch::{Interest, Registry, Subscription};
 use super::{ProposeError, StoreError, metrics};
 use crate::api::time;
 use apply::{ApplyBatch, CommittedEntry, Payload};
+use catch_up::CatchUp;
 use history::{ResumeError, ResumedWatch};
 use overlay::TxChange;
 use pipeline::{Origin, Outcome, Pipeline, Submission, TxStart, not_proposed};
@@ -83,6 +85,8 @@ pub(super) struct Inner {
     cache_bytes: usize,
     proposer: RwLock<Option<Arc<dyn Proposer>>>,
     events: Arc<Registry>,
+    /// See [`Store::take_catch_up`].
+    catch_up: Mutex<Option<CatchUp>>,
     /// Receives the state at each hash marker.
     marker_states: Mutex<Option<mpsc::Sender<Arc<State>>>>,
     membership: RwLock<Membership>,
@@ -128,6 +132,7 @@ impl Store {
                 cache_bytes,
                 proposer: RwLock::new(None),
                 events: Arc::default(),
+                catch_up: Mutex::default(),
                 marker_states: Mutex::default(),
                 applier: Mutex::new(()),
                 membership: RwLock::new(membership),
@@ -472,6 +477,15 @@ impl Store {
         let new = Arc::new(State::load(db, self.inner.cache_bytes)?);
         let membership = rows::read_membership(&new.view)?;
 
+        // The snapshot may be the cure for a damaged database, which must not keep it out.
+        match CatchUp::between(&old, &new) {
+            Ok(catch_up) => {
+                let mut stored = self.inner.catch_up.lock();
+                *stored = Some(catch_up.after(stored.take()));
+            }
+            Err(error) => tracing::warn!(%error, "cannot list the changes of a snapshot"),
+        }
+
         // Only followers install snapshots, so any pending transaction has lost its leader.
         self.end_term(ProposeError::LostLeadership);
         *self.inner.membership.write() = membership.clone();
@@ -479,6 +493,11 @@ impl Store {
         self.inner.events.end_at_snapshot(new.applied.index);
         old.view.db().remove_when_closed();
         Ok(membership)
+    }
+
+    /// Returns the differences that snapshots have made since the last call, if any was installed.
+    pub(crate) fn take_catch_up(&self) -> Option<CatchUp> {
+        self.inner.catch_up.lock().take()
     }
 
     /// Moves later views to a new RocksDB snapshot, so that compaction can drop overwritten rows.

@@ -168,24 +168,29 @@ impl Watcher {
     }
 
     fn matching_event(&self, change: &Change) -> Option<watch_message::Event> {
-        if change.get::<Secret>().is_some_and(|secret| secret.internal) {
-            return None;
-        }
         if !self.filters.iter().any(|filter| filter.matches(change)) {
             return None;
         }
-
-        let old_object = if self.include_old && change.action == Action::Update {
-            change.old.as_ref().map(to_wire)
-        } else {
-            None
-        };
-        Some(watch_message::Event {
-            action: action_bit(change.action),
-            object: Some(to_wire(&change.object)),
-            old_object,
-        })
+        to_event(change, self.include_old)
     }
+}
+
+/// Returns a change as a client sees it, or `None` if clients must not see its object.
+pub(crate) fn to_event(change: &Change, include_old: bool) -> Option<watch_message::Event> {
+    if change.get::<Secret>().is_some_and(|secret| secret.internal) {
+        return None;
+    }
+
+    let old_object = if include_old && change.action == Action::Update {
+        change.old.as_ref().map(to_wire)
+    } else {
+        None
+    };
+    Some(watch_message::Event {
+        action: action_bit(change.action),
+        object: Some(to_wire(&change.object)),
+        old_object,
+    })
 }
 
 impl Drop for Watcher {

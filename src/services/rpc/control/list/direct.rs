@@ -11,7 +11,7 @@ use crate::api::list::Pages;
 use crate::services::model::{registries, restore};
 use crate::services::rpc::control::{ControlService, METADATA_READ, ReadFrom};
 use crate::services::server::proxy::LeaderLookup;
-use crate::storage::StoreError;
+use crate::storage::{CatchUp, StoreError};
 
 /// In-process access to the Control service, with the privileges of the control socket.
 pub struct DirectReader {
@@ -53,6 +53,11 @@ impl DirectReader {
     /// Returns true if this manager's copy of the store has the cluster as paused after a restore.
     pub(crate) fn is_paused(&self) -> bool {
         self.service.store.view(restore::is_paused)
+    }
+
+    /// Returns the differences that snapshots have made to this manager's store since the last call.
+    pub(crate) fn take_catch_up(&self) -> Option<CatchUp> {
+        self.service.store.take_catch_up()
     }
 
     /// Starts a paged list. Returns `None` in the same cases as [`DirectReader::read`].
