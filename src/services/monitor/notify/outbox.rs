@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::receiver::{Receiver, Rejection};
+use super::receiver::{Receiver, Rejection, RetryAfter};
 use crate::runtime::Backoff;
 
 /// Maximum queued messages. A further one displaces the oldest.
@@ -20,6 +20,8 @@ const REJECTIONS_MAX: usize = 6;
 pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The longest pause for which a receiver can ask. A mistaken one must not silence the cluster.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) struct Outbox {
     receiver: Box<dyn Receiver>,
@@ -71,7 +73,9 @@ impl Outbox {
             if let Err(error) = self.send(&message).await {
                 rejections += usize::from(error.is::<Rejection>());
                 if rejections < REJECTIONS_MAX {
-                    tokio::time::sleep(backoff.next_delay()).await;
+                    let asked = error.downcast_ref::<RetryAfter>().map(|it| it.delay);
+                    let asked = asked.unwrap_or_default().min(RETRY_AFTER_MAX);
+                    tokio::time::sleep(backoff.next_delay().max(asked)).await;
                     continue;
                 }
                 let receiver = self.receiver.flag();

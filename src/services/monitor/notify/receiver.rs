@@ -4,17 +4,24 @@
 //! and the types have no `Debug`. What a receiver answers or prints may repeat it, and is dropped.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::StatusCode;
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use jiff::fmt::rfc2822::DateTimeParser;
 use reqwest::{Client, Url, redirect};
 use tokio::io::AsyncWriteExt as _;
 
+use crate::api::time;
+use crate::identity::tls::connect::is_untrusted;
 use crate::runtime::blocking;
 use crate::spawn::{self, ProcessGroup};
+
+const UNTRUSTED: &str = "the receiver's certificate is not trusted; give it one for its name from a \
+    CA that this host trusts or, if it is self-signed, use --notify-command with `curl --cacert`";
 
 pub(super) trait Receiver: Send + Sync {
     /// Returns the flag that sets this receiver, which is its name in errors.
@@ -28,6 +35,25 @@ pub(super) trait Receiver: Send + Sync {
 #[derive(Debug, thiserror::Error)]
 #[error("the response has status {0}")]
 pub(super) struct Rejection(pub(super) StatusCode);
+
+/// The error of a receiver that asks for a pause before the next attempt.
+#[derive(Debug, thiserror::Error)]
+#[error("the response has status {status}")]
+pub(super) struct RetryAfter {
+    pub status: StatusCode,
+    pub delay: Duration,
+}
+
+/// Parses the value of `Retry-After`, which is a number of seconds or a date. `now` is in Unix
+/// seconds.
+pub(super) fn parse_delay(text: &str, now: i64) -> Option<Duration> {
+    if let Ok(seconds) = text.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let end = DateTimeParser::new().parse_timestamp(text).ok()?;
+    let seconds = u64::try_from(end.as_second().saturating_sub(now)).ok()?;
+    Some(Duration::from_secs(seconds))
+}
 
 /// The validated values of `--notify-url` and `--notify-command`.
 pub struct Receivers(pub(super) Vec<Box<dyn Receiver>>);
@@ -85,7 +111,10 @@ impl Webhook {
             .post(self.0.clone())
             .header(CONTENT_TYPE, "application/json")
             .body(message.to_owned());
-        let response = request.send().await.map_err(reqwest::Error::without_url)?;
+        let response = match request.send().await.map_err(reqwest::Error::without_url) {
+            Err(error) if is_untrusted(&error) => return Err(error).context(UNTRUSTED),
+            result => result?,
+        };
 
         // Most client errors would recur on a retry, so they get an error type of their own.
         let status = response.status();
@@ -96,8 +125,15 @@ impl Webhook {
         if status.is_client_error() && !asks_for_retry {
             return Err(Rejection(status).into());
         }
-        ensure!(status.is_success(), "the response has status {status}");
-        Ok(())
+        if status.is_success() {
+            return Ok(());
+        }
+
+        let header = response.headers().get(RETRY_AFTER);
+        match header.and_then(|value| parse_delay(value.to_str().ok()?, time::now().seconds)) {
+            Some(delay) => Err(RetryAfter { status, delay }.into()),
+            None => bail!("the response has status {status}"),
+        }
     }
 }
 

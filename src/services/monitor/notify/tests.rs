@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::decide::TRACKED_MAX;
 use super::outbox::{MESSAGES_MAX, RETRY_DELAY_MAX, SEND_TIMEOUT};
-use super::receiver::{Receiver, Rejection};
+use super::receiver::{Receiver, Rejection, RetryAfter, parse_delay};
 use super::*;
 use crate::services::monitor::tests::{healthy, without_quorum};
 use crate::services::monitor::workload::{NodeFacts, ServiceFacts, WorkloadFacts};
@@ -361,6 +361,57 @@ async fn rejected_message_does_not_block_later_ones() {
     sleep(Duration::from_secs(MINUTE)).await;
     assert_eq!(*receiver.messages.lock(), ["first", "second"]);
     assert_eq!(outbox.error(), None);
+}
+
+/// A receiver that always asks for a pause of ten minutes, and counts the attempts.
+#[derive(Default)]
+struct Busy(Mutex<usize>);
+
+impl Receiver for Arc<Busy> {
+    fn flag(&self) -> &'static str {
+        "--test"
+    }
+
+    fn send<'a>(&'a self, _: &'a str) -> BoxFuture<'a, anyhow::Result<()>> {
+        *self.0.lock() += 1;
+        let error = anyhow::Error::from(RetryAfter {
+            status: StatusCode::TOO_MANY_REQUESTS,
+            delay: Duration::from_secs(10 * MINUTE),
+        });
+        std::future::ready(Err(error)).boxed()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn receiver_gets_the_pause_for_which_it_asks() {
+    let receiver = Arc::new(Busy::default());
+    let outbox = Outbox::new(Box::new(receiver.clone()));
+    outbox.push("first".into());
+    outbox.push("second".into());
+    let _ = tokio::time::timeout(Duration::from_secs(15 * MINUTE), outbox.run()).await;
+    assert_eq!(*receiver.0.lock(), 2);
+}
+
+#[tokio::test]
+async fn retry_after_is_read_as_seconds_or_as_a_date() {
+    let date = "Thu, 01 Jan 1970 00:02:00 GMT";
+    assert_eq!(parse_delay(date, 30), Some(Duration::from_secs(90)));
+    assert_eq!(parse_delay(date, 300), None);
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let busy = || async { (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "90")]) };
+    tokio::spawn(axum::serve(listener, Router::new().fallback(busy)).into_future());
+    let receivers = Receivers::parse(Some(&url), None).unwrap();
+    let error = receivers.0[0].send("{}").await.unwrap_err();
+    assert_eq!(error.downcast::<RetryAfter>().unwrap().delay.as_secs(), 90);
+}
+
+#[tokio::test]
+async fn self_signed_receiver_gets_a_remedy() {
+    let address = crate::identity::testutil::self_signed_server().await;
+    let error = test_error(Some(&format!("https://{address}/TOKEN")), None).await;
+    assert!(error.contains("`curl --cacert`"), "{error}");
 }
 
 #[test]
