@@ -7,11 +7,13 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit, Signal, kill_process_group};
+use uzers::os::unix::UserExt as _;
 
 /// The original `RLIMIT_NOFILE`, if it has been raised.
 static ORIGINAL_NOFILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
@@ -99,8 +101,21 @@ pub(crate) fn kill_with_parent_thread(command: &mut Command) {
 /// Returns a command that runs an operator's script, with the environment of this process.
 pub(crate) fn shell(script: &str) -> tokio::process::Command {
     let mut shell = command("/bin/sh");
-    shell.args(["-c", script]).envs(environment());
+    shell
+        .args(["-c", script])
+        .envs(default_home())
+        .envs(environment());
     shell.into()
+}
+
+/// Returns `HOME` as the user database has it, for a script whose environment lacks it. systemd sets
+/// none for a system service, so `"$HOME/offsite"` would be `/offsite`.
+pub(crate) fn default_home() -> Option<(&'static str, &'static Path)> {
+    static HOME: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+        let user = uzers::get_user_by_uid(uzers::get_effective_uid())?;
+        Some(user.home_dir().to_owned())
+    });
+    HOME.as_deref().map(|home| ("HOME", home))
 }
 
 /// Returns the environment of this process without our own variables, which hold join tokens, unlock
@@ -207,6 +222,19 @@ mod tests {
         };
         std::fs::write(FILE, "1000").unwrap();
         assert_eq!(shell(&format!("cat {FILE}")), expected);
+    }
+
+    #[test]
+    fn script_has_a_home_although_the_manager_has_none() {
+        if crate::testutil::child::passed_in_own_process() {
+            return;
+        }
+        // SAFETY: this process runs no other test, so no thread reads the environment.
+        unsafe { std::env::remove_var("HOME") };
+
+        let output = super::shell(r#"echo "$HOME""#).into_std().output().unwrap();
+        let expected = shell(r#"getent passwd "$(id -u)" | cut -d: -f6"#);
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
     }
 
     #[test]

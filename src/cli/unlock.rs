@@ -88,6 +88,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
     let flag = "--unlock-key-command";
     let mut child = spawn::command("/bin/sh")
         .args(["-c", command])
+        .envs(spawn::default_home())
         .envs(std::env::vars_os().filter(|(name, _)| !may_hold_secret(name)))
         .stdout(Stdio::piped())
         .spawn()
