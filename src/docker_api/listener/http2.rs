@@ -1,8 +1,11 @@
 //! Connections that begin with the HTTP/2 preface.
 //!
 //! Engine 29 serves gRPC over plain HTTP/2 on its socket, and BuildKit's clients try that first.
-//! None of those calls concerns the swarm, so such a connection is passed to the Engine unread. A
-//! listener that must not reach the Engine in this way answers with an HTTP/1.1 error, as an older
+//! Such a connection is passed to the Engine unread. That Engine serves the rest of its API over
+//! HTTP/2 too, so a swarm request on such a connection gets the answer of a worker. The `docker` CLI
+//! sends those with HTTP/1.1.
+//!
+//! A listener that must not reach the Engine in this way answers with an HTTP/1.1 error, as an older
 //! Engine does. The client then falls back to HTTP/1.1, where the listener checks each request.
 
 use std::io::{self, Cursor};

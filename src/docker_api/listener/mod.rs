@@ -287,6 +287,7 @@ async fn serve_peer(stream: UnixStream, server: Arc<Server>) {
 
 async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, server: Arc<Server>) {
     let listener = server.name.clone();
+    let from = stream.peer_addr().ok().map(|address| address.ip());
     match tls.accept(stream).await {
         Ok((stream, user)) => {
             let mut origin = Origin::default();
@@ -294,7 +295,12 @@ async fn serve_tls(stream: TcpStream, tls: Arc<tls::Acceptor>, server: Arc<Serve
             Box::pin(serve_connection(stream, origin, server)).await;
         }
         // Any host can cause this, so it must not fill the log.
-        Err(error) => tracing::debug!(%error, listener, "Docker API handshake failed"),
+        Err(error) => match tls::remedy(&error) {
+            Some(remedy) => {
+                warn_limited!(from, %error, listener, ?from, remedy, "client certificate refused")
+            }
+            None => tracing::debug!(%error, listener, "Docker API handshake failed"),
+        },
     }
 }
 

@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::private_key::{DECRYPT_ADVICE, KeyError, PrivateKey};
-use crate::identity::tls::connect::enable_keepalive;
+use crate::identity::tls::connect::{enable_keepalive, tls_error};
 use crate::runtime::{blocking, processors};
 use crate::services::server::accept::{HANDSHAKE_TIMEOUT, acquire, handshake_quota};
 use crate::services::server::quota::{Holder, Quota};
@@ -78,6 +78,25 @@ impl TlsFiles {
 
 fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     CertificateDer::pem_slice_iter(text).collect()
+}
+
+/// Returns the remedy for a handshake that has failed because of the client's certificate.
+///
+/// `dockerd` accepts some certificates that we refuse, so such a client may have worked before. One
+/// whose key we do not support sends no certificate at all.
+pub(super) fn remedy(error: &io::Error) -> Option<&'static str> {
+    use rustls::CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    match tls_error(error)? {
+        rustls::Error::InvalidCertificate(
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
+        ) => Some("renew the client's certificate, or correct the clock"),
+        rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented => Some(
+            "give the client an X.509 version 3 certificate from the listener's CA, with \
+             extendedKeyUsage=clientAuth; its key and the CA's must be RSA of 2048 bits or more, \
+             P-256, P-384 or Ed25519",
+        ),
+        _ => None,
+    }
 }
 
 /// The server side of TLS handshakes, with the limits of the remote port on their number and rate.
@@ -156,7 +175,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
-    use crate::identity::testutil::openssl_ok;
+    use crate::identity::testutil::{openssl, openssl_ok};
 
     #[tokio::test]
     async fn one_address_has_a_limited_number_of_handshakes() {
@@ -178,5 +197,30 @@ mod tests {
             }
         }
         assert_eq!(silent.len(), 128 + 1);
+    }
+
+    #[tokio::test]
+    async fn client_with_an_unsupported_key_gets_a_remedy() {
+        let dir = tempfile::tempdir().unwrap();
+        for request in [
+            "req -x509 -nodes -newkey ed25519 -subj /CN=ca -keyout key -out cert",
+            "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-521 -subj /CN=a \
+             -keyout client.key -out client.crt",
+        ] {
+            openssl_ok(dir.path(), &Vec::from_iter(request.split_whitespace()));
+        }
+        let [cacert, cert, key] = ["cert", "cert", "key"].map(|name| dir.path().join(name));
+        let acceptor = Arc::new(Acceptor::new(TlsFiles { cacert, cert, key }).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+
+        let command = format!("s_client -connect {address} -key client.key -cert client.crt");
+        let client = blocking(move || openssl(dir.path(), &Vec::from_iter(command.split(' '))));
+        let server = async { acceptor.accept(listener.accept().await.unwrap().0).await };
+        let (_, result) = tokio::join!(client, server);
+        assert!(remedy(&result.unwrap_err()).unwrap().contains("P-384"));
+
+        // A port scan needs no action.
+        assert_eq!(remedy(&io::ErrorKind::UnexpectedEof.into()), None);
     }
 }
