@@ -5,7 +5,7 @@
 //! being a manager, its key is *retired*: the rule then holds for that key for good, and the Engine
 //! is asked for a new one, which it can get only over the local connection.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -104,6 +104,16 @@ pub(crate) fn check_path(
             reason,
             "call of a paired Engine refused"
         );
+    } else if from.is_some_and(|from| is_foreign(store, &node, from.ip())) {
+        warn_limited!(
+            node_id,
+            node_id,
+            ?from,
+            method,
+            remedy = "if that is no address of its host, the key has been copied; demote and \
+                      promote the node to replace it",
+            "key of a manager's Engine used from another address"
+        );
     } else if let Some(suppressed) = REDIRECTS.admit(node_id) {
         tracing::info!(
             suppressed,
@@ -115,6 +125,31 @@ pub(crate) fn check_path(
         );
     }
     Err(Status::unavailable(reason))
+}
+
+/// Returns true if `from` is none of the known addresses of a paired Engine's host.
+fn is_foreign(store: &Store, engine: &Node, from: IpAddr) -> bool {
+    let manager_id = pair::swarmd_id(engine).unwrap_or_default();
+    let manager = store.view(|view| view.get::<Node>(manager_id));
+    let manager = manager.ok().flatten().unwrap_or_default();
+    let advertised = manager.manager_status.as_ref().map_or("", |it| &it.addr);
+
+    let from = from.to_canonical();
+    let is_same = |addr: &str| {
+        addr.parse() == Ok(from) || addr.parse().is_ok_and(|addr: SocketAddr| addr.ip() == from)
+    };
+    let known = [
+        engine.status().addr.as_str(),
+        &manager.status().addr,
+        advertised,
+    ];
+    !from.is_loopback() && !known.into_iter().any(is_same)
+}
+
+/// Returns true if an Engine that no longer belongs to a manager still has its retired key, as after
+/// a demotion while its host was locked. With autolock on, no manager serves that Engine.
+pub(crate) fn is_shut_out(engine: &Node) -> bool {
+    manager_of(engine).is_none() && pair::retired_keys(engine).is_some() && !has_new_key(engine)
 }
 
 fn is_autolock_on(store: &Store) -> Result<bool, StoreError> {
@@ -394,6 +429,40 @@ mod tests {
             assert!(!fixture.admits(&key, "10.0.0.9", "m2", method), "{method}");
             assert!(!fixture.admits(&key, "127.0.0.1", "m1", method), "{method}");
         }
+    }
+
+    #[tokio::test]
+    async fn only_an_unknown_address_is_foreign() {
+        let store = TestStore::new();
+        let mut engine = Node::default();
+        engine.status.get_or_insert_default().addr = "10.0.0.2".into();
+        for (from, expected) in [
+            ("10.0.0.2", false),
+            ("::ffff:10.0.0.2", false),
+            ("127.0.0.1", false),
+            ("10.0.0.9", true),
+        ] {
+            assert_eq!(
+                is_foreign(&store, &engine, from.parse().unwrap()),
+                expected,
+                "{from}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn engine_that_was_demoted_while_away_is_shut_out_until_it_has_a_new_key() {
+        let fixture = Fixture::new().await;
+        let store = fixture.store.store();
+        let check = || is_shut_out(&store.view(|view| view.get::<Node>("e2")).unwrap().unwrap());
+        fixture.renew().await;
+        replace(&store, &fixture.manager, false).await.unwrap();
+        assert!(!check());
+
+        fixture.edit_engine(pair::unlink).await;
+        assert!(check());
+        fixture.renew().await;
+        assert!(!check());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1067,6 +1067,26 @@ fn manager_whose_engine_is_down_is_not_to_be_removed() {
 }
 
 #[test]
+fn manager_that_was_demoted_while_locked_is_told_to_replace_its_key() {
+    let mut facts = healthy();
+    let engine = NodeFacts {
+        state: node_status::State::Down,
+        swarmd_id: Some("m4".into()),
+        is_shut_out: true,
+        ..Default::default()
+    };
+    facts.workload = Arc::new(WorkloadFacts {
+        nodes: [("e4".to_owned(), engine)].into(),
+        ..Default::default()
+    });
+    let fix = checks::evaluate(&facts).remove(0).fix;
+    assert!(
+        fix.contains("node promote e4") && !fix.contains("node rm"),
+        "{fix}"
+    );
+}
+
+#[test]
 fn former_manager_is_told_to_rejoin() {
     let mut facts = healthy();
     let engine = NodeFacts {

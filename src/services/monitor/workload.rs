@@ -26,6 +26,7 @@ use crate::api::{naming, pair};
 use crate::services::model::budget;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::cron;
+use crate::services::model::engine_key;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{Nodes, Progress, TaskScan, earlier_replicas};
 use crate::services::model::remedy::{NodeNames, Remedy};
@@ -86,6 +87,8 @@ pub(super) struct NodeFacts {
     pub swarmd_id: Option<String>,
     /// Whether the host has the manager role, as a raft member or not.
     pub is_manager: bool,
+    /// Whether the node is down, and [no manager serves it](engine_key::is_shut_out).
+    pub is_shut_out: bool,
     pub duplicate: Option<Duplicate>,
     /// The services that have a home on the node, by name.
     pub homes: BTreeMap<String, Affinity>,
@@ -212,11 +215,14 @@ impl WorkloadFacts {
             ..Default::default()
         };
 
+        let cluster = default_cluster(view)?.unwrap_or_default();
+        let has_autolock = cluster.spec().encryption_config().auto_lock_managers;
+
         // A pair is listed once, as its Engine. Down workers are counted by network, since they
         // still hold addresses there.
         let nodes = Nodes::read(view)?;
         for node in nodes.iter().filter(|node| pair::engine_id(node).is_none()) {
-            let facts = node_facts(node);
+            let facts = node_facts(node, has_autolock);
             if facts.state == State::Down && !facts.is_manager {
                 for attachment in &node.attachments {
                     let name = network::name(attachment.network()).to_owned();
@@ -235,7 +241,6 @@ impl WorkloadFacts {
         );
         // With a history limit of 0 or 1, a failed task is deleted as soon as it is replaced. While
         // the replacement runs, only its labels tell of a crash loop.
-        let cluster = default_cluster(view)?.unwrap_or_default();
         let history_limit = cluster.spec().orchestration().task_history_retention_limit;
         let scans_all =
             matches!(history_limit, 0 | 1) && workload.tasks.total() <= FULL_SCAN_TASKS_MAX;
@@ -307,13 +312,14 @@ impl WorkloadFacts {
     }
 }
 
-fn node_facts(node: &Node) -> NodeFacts {
+fn node_facts(node: &Node, has_autolock: bool) -> NodeFacts {
     NodeFacts {
         name: naming::node_display_name(node),
         state: node.status().state(),
         availability: node.spec().availability(),
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
+        is_shut_out: has_autolock && task::is_down(node) && engine_key::is_shut_out(node),
         duplicate: Duplicate::of(node),
         homes: BTreeMap::new(),
     }

@@ -184,6 +184,10 @@ pub enum Remedy {
     CancelDemotion {
         id: String,
     },
+    /// Make a former manager one again, because only that manager can give its Engine a new key.
+    ReplaceEngineKey {
+        id: String,
+    },
     RenewCertificate {
         id: String,
     },
@@ -445,6 +449,11 @@ impl Remedy {
             ),
             Remedy::CancelDemotion { id } => format!(
                 "cancel the demotion with `swarmctl node promote {}`",
+                names.word(id)
+            ),
+            Remedy::ReplaceEngineKey { id } => format!(
+                "start that host, and run `swarmctl unlock` there if it is locked; then run `docker \
+                 node promote {0}`, and `docker node demote {0}` once it is ready",
                 names.word(id)
             ),
             Remedy::RenewCertificate { id } => {

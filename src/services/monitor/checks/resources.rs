@@ -76,6 +76,15 @@ pub(super) fn check_nodes(checks: &mut Checks<'_>) {
                 format!("former manager {} is down or fenced", node.name),
                 vec![ManagerRemedy::RejoinFormer.into(), remove],
             ),
+            None if node.is_shut_out => (
+                Kind::NodeDown,
+                format!(
+                    "node {} is down: it was demoted while it was locked or away, so its Engine's \
+                     key is refused",
+                    node.name
+                ),
+                vec![Remedy::ReplaceEngineKey { id: id.clone() }],
+            ),
             _ => (
                 Kind::NodeDown,
                 format!("node {} is down", node.name),
