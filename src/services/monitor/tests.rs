@@ -970,6 +970,44 @@ async fn page_expects_no_task_of_a_command_that_has_succeeded() {
     assert_eq!(row["down"], false);
 }
 
+#[tokio::test]
+async fn page_counts_no_task_of_a_node_that_has_not_connected_since_a_restore() {
+    use crate::api::admin::RestorePhase;
+    use crate::services::model::restore::set_phase;
+
+    let test_store = store_with_service().await;
+    let store = test_store.store();
+    let node = Node {
+        id: "n1".into(),
+        ..Default::default()
+    };
+    let mut node = Node::clone(&store.update(|tx| tx.create(node)).await.unwrap());
+    let mut task = Task::clone(&*add_task(&store, TaskState::Running, 1).await);
+    task.node_id = "n1".into();
+    store.update(|tx| tx.overwrite(task)).await.unwrap();
+    let shown = || {
+        let page = page::status(&facts_at(&store, 100), &Default::default());
+        format!(
+            "{} {}",
+            page["services"][0]["running"], page["nodes"][0]["awaited"]
+        )
+    };
+
+    // After a mere change of leader, the node's state is unknown too.
+    assert_eq!(shown(), "1 false");
+    store
+        .update(|tx| set_phase(tx, RestorePhase::Comparing))
+        .await
+        .unwrap();
+    assert_eq!(shown(), "0 true");
+
+    node.status
+        .get_or_insert_default()
+        .set_state(node_status::State::Ready);
+    store.update(|tx| tx.update(node)).await.unwrap();
+    assert_eq!(shown(), "1 false");
+}
+
 #[test]
 fn page_is_stale_without_a_leader() {
     let mut facts = healthy();

@@ -30,6 +30,7 @@ use crate::services::model::engine_key;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::progress::{Nodes, Progress, TaskScan, earlier_replicas};
 use crate::services::model::remedy::{NodeNames, Remedy};
+use crate::services::model::restore;
 use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
@@ -87,6 +88,8 @@ pub(super) struct NodeFacts {
     pub swarmd_id: Option<String>,
     /// Whether the host has the manager role, as a raft member or not.
     pub is_manager: bool,
+    /// Whether the cluster is paused after a restore, and the node is neither ready nor down.
+    pub is_awaited: bool,
     /// Whether the node is down, and [no manager serves it](engine_key::is_shut_out).
     pub is_shut_out: bool,
     pub duplicate: Option<Duplicate>,
@@ -98,6 +101,9 @@ pub(super) struct NodeFacts {
 pub(super) struct ServiceFacts {
     pub service: Arc<Service>,
     pub progress: Progress,
+    /// The number of running tasks in `progress` that only a restored backup vouches for, because
+    /// their nodes have not connected yet.
+    pub unconfirmed: u64,
     /// May be empty unless the service has an unfinished update, or starting or exited tasks.
     pub scan: TaskScan,
     pub earlier: Option<EarlierReplicas>,
@@ -255,10 +261,32 @@ impl WorkloadFacts {
             workload.services.insert(service.id.clone(), facts);
         }
 
+        if restore::is_paused(view) {
+            workload.read_awaited_nodes(view)?;
+        }
         workload.read_cluster(view)?;
         workload.read_data(waits.homes()?);
         workload.restore = RestoreReport::read_nodes(view, waits.homes()?)?;
         Ok(workload)
+    }
+
+    /// Finds the nodes that have not connected since a restore, and counts their running tasks.
+    fn read_awaited_nodes(&mut self, view: &ReadTx) -> Result<(), StoreError> {
+        for (id, node) in &mut self.nodes {
+            node.is_awaited = !matches!(node.state, State::Ready | State::Down);
+            if !node.is_awaited {
+                continue;
+            }
+
+            view.each::<Task>(By::NodeId(id.clone()), |task| {
+                if task::observed_state(task) == RUNNING
+                    && let Some(service) = self.services.get_mut(&task.service_id)
+                {
+                    service.unconfirmed += 1;
+                }
+            })?;
+        }
+        Ok(())
     }
 
     fn read_data(&mut self, homes: &Homes) {
@@ -319,6 +347,7 @@ fn node_facts(node: &Node, has_autolock: bool) -> NodeFacts {
         availability: node.spec().availability(),
         swarmd_id: pair::hidden_swarmd_id(node).map(str::to_owned),
         is_manager: pair::effective_role(node) == NodeRole::Manager as i32,
+        is_awaited: false,
         is_shut_out: has_autolock && task::is_down(node) && engine_key::is_shut_out(node),
         duplicate: Duplicate::of(node),
         homes: BTreeMap::new(),

@@ -139,6 +139,7 @@ function renderService(service) {
   const { id, stack, name, running, desired, down, stopped, job, rollout, waits, data } = service;
   const status = down ? [badge(['critical', 'down'])] : [];
   if (job?.failed) status.push(badge(['warning', 'last run failed']));
+  if (service.unconfirmed) status.push(badge(['warning', `${service.unconfirmed} not reported`]));
   for (const { label, text } of data) status.push(badge(['critical', label]), note(text));
   if (rollout) {
     const bar = Object.assign(el('progress', ''), { max: desired || 1, value: rollout.updated });
@@ -178,7 +179,12 @@ function showDetail(detail) {
   if (!detail) return;
   const { name, image, ports, tasks, total, changes } = detail;
   const names = new Map(nodes.map((node) => [node.id, node.name]));
-  const named = tasks.map((task) => ({ ...task, node: names.get(task.node) ?? task.node }));
+  const awaited = new Set(nodes.filter((node) => node.awaited).map((node) => node.id));
+  const named = tasks.map((task) => ({
+    ...task,
+    node: names.get(task.node) ?? task.node,
+    state: task.state === 'running' && awaited.has(task.node) ? 'not reported' : task.state,
+  }));
   const summary = [['Image', image], ['Ports', ports.join(', ') || 'none']];
   if (total > tasks.length) summary.push(['Tasks shown', `${tasks.length} of ${total}`]);
   update('title', [name], (text) => el('span', '', text));
@@ -223,7 +229,9 @@ function show(status) {
   const { cluster, term, servedBy, version, findings } = status;
   const about = `cluster ${cluster} · term ${term} · seen from ${servedBy} · swarmd ${version}`;
   // The tasks of a down node keep their last reported state, which says nothing about the present.
-  const current = (node) => (node.state === 'down' ? { ...node, tasks: [], total: 0 } : node);
+  // So do those of a node that has not connected since a restore.
+  const current = (node) =>
+    (node.state === 'down' || node.awaited ? { ...node, tasks: [], total: 0 } : node);
   nodes = sorted(status.nodes.map(current), (node) => node.state === 'down');
   document.body.classList.toggle('stale', status.stale);
   document.getElementById('stale').hidden = !status.stale;
