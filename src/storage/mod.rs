@@ -22,6 +22,7 @@
 //! * [`tables`]: object schemas and the row and index formats.
 //! * [`records`]: the tables of the state for which SwarmKit has no kind of object.
 //! * [`watch`], [`store`]: events, transactions and the apply path.
+//! * [`derived`], [`journal`]: summaries of whole tables, which are kept in memory.
 //! * [`external`]: paths outside the state directory, which may hang.
 //! * [`open`], [`salvage`], [`snapshot`], [`dek_rotation`], [`backup`], [`inspect`]: operations on
 //!   all data.
@@ -33,11 +34,13 @@ pub(crate) mod codec;
 pub mod crypto;
 pub mod db;
 pub mod dek_rotation;
+mod derived;
 pub mod dir;
 pub(crate) mod error;
 pub mod external;
 pub(crate) mod failure;
 pub mod inspect;
+mod journal;
 pub mod log;
 mod membership;
 pub(crate) mod metrics;
@@ -53,8 +56,10 @@ mod tests;
 pub(crate) mod testutil;
 pub(crate) mod watch;
 
+pub(crate) use derived::{Derived, Keyed, Lookup};
 pub(crate) use error::ProposeError;
 pub use error::StoreError;
+pub(crate) use journal::Subject;
 pub use membership::Membership;
 pub use open::{OpenError, RaftStoreOptions, RaftStores};
 pub use records::{Query, Record, RecordTable, Stored};

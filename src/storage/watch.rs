@@ -1,9 +1,9 @@
 //! Subscriptions to committed changes.
 //!
 //! Each log entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
-//! matching changes and delivered in log order. Queues are bounded: a slow subscriber gets
-//! [`RecvError::Lagged`] and must resynchronize with `Store::view_and_watch`. So must every
-//! subscriber when the store installs a snapshot.
+//! matching changes and delivered in log order. Queues are bounded in changes and in bytes: a slow
+//! subscriber gets [`RecvError::Lagged`] and must resynchronize with `Store::view_and_watch`. So
+//! must every subscriber when the store installs a snapshot.
 //!
 //! Subscribers are indexed by [`Interest`], so publishing a change takes a few lookups even with
 //! thousands of per-node watchers.
@@ -24,9 +24,14 @@ use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
 pub(crate) const QUEUE_CHANGES_MAX: usize = 10_000;
+/// Maximum encoded size of the objects that are queued for one subscriber. Without it, 10,000
+/// versions of one large object would take gigabytes.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Number of queued changes above which a subscriber delays bulk writes, if it has opted in with
 /// [`Subscription::with_backpressure`].
 const BACKPRESSURE_CHANGES: usize = 2_000;
+/// Like [`BACKPRESSURE_CHANGES`], in encoded bytes.
+const BACKPRESSURE_BYTES: usize = QUEUE_BYTES_MAX / 5;
 /// Maximum delay per log entry, so that a stuck subscriber cannot stop bulk writes.
 const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_secs(1);
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -176,9 +181,12 @@ pub enum Gap {
 /// The queue between the publisher and one subscriber.
 #[derive(Default)]
 struct Queue {
-    batches: VecDeque<EventBatch>,
+    /// The batches, each with the encoded size of its objects.
+    batches: VecDeque<(EventBatch, usize)>,
     /// Total number of queued changes.
     changes: usize,
+    /// Total encoded size of the queued objects.
+    bytes: usize,
     /// Batches up to this index are dropped, because the subscriber's view includes them.
     skip_through: u64,
     close_reason: Option<RecvError>,
@@ -190,16 +198,18 @@ impl Queue {
     fn close(&mut self, reason: RecvError) {
         self.batches = VecDeque::new();
         self.changes = 0;
+        self.bytes = 0;
         self.close_reason = Some(reason);
         self.wake();
     }
 
     /// Takes the oldest batch. Fails if there is none and the subscription has ended.
     fn pop(&mut self) -> Result<Option<EventBatch>, RecvError> {
-        let Some(batch) = self.batches.pop_front() else {
+        let Some((batch, bytes)) = self.batches.pop_front() else {
             return self.close_reason.map_or(Ok(None), Err);
         };
         self.changes -= batch.changes.len();
+        self.bytes -= bytes;
         Ok(Some(batch))
     }
 
@@ -286,28 +296,34 @@ impl Registry {
         }
     }
 
-    /// Delivers an entry's changes to the matching subscribers.
-    pub(crate) fn publish<'a>(&self, index: u64, changes: impl Iterator<Item = &'a Arc<Change>>) {
+    /// Delivers an entry's changes to the matching subscribers. Each change comes with the encoded
+    /// size of its object.
+    pub(crate) fn publish<'a>(
+        &self,
+        index: u64,
+        changes: impl Iterator<Item = (&'a Arc<Change>, usize)>,
+    ) {
         let mut subscribers = self.subscribers.lock();
         if subscribers.queues.is_empty() {
             return;
         }
 
         // Group the changes, so that each subscriber gets the entry as one batch.
-        let mut by_subscriber: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
-        for change in changes {
+        let mut by_subscriber: BTreeMap<u64, (Vec<Arc<Change>>, usize)> = BTreeMap::new();
+        for (change, change_bytes) in changes {
             for subscriber_id in subscribers.by_interest.matching(change) {
-                let changes = by_subscriber.entry(subscriber_id).or_default();
+                let (changes, bytes) = by_subscriber.entry(subscriber_id).or_default();
                 // A change may match several interests of one subscriber.
                 if !changes.last().is_some_and(|last| Arc::ptr_eq(last, change)) {
                     changes.push(change.clone());
+                    *bytes += change_bytes;
                 }
             }
         }
 
         // Queue the batches. A subscriber that has fallen too far behind is dropped, since the
         // applier must never wait for one.
-        for (subscriber_id, changes) in by_subscriber {
+        for (subscriber_id, (changes, bytes)) in by_subscriber {
             let Some(queue) = subscribers.queues.get(&subscriber_id).cloned() else {
                 continue;
             };
@@ -317,14 +333,19 @@ impl Registry {
             }
 
             // An empty queue accepts any batch; the maximum size of a log entry bounds it.
-            if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
+            let is_full = queue.changes + changes.len() > QUEUE_CHANGES_MAX
+                || queue.bytes + bytes > QUEUE_BYTES_MAX;
+            if queue.changes > 0 && is_full {
                 queue.close(RecvError::Lagged(Gap::Overflow(index)));
                 subscribers.queues.remove(&subscriber_id);
                 continue;
             }
 
             queue.changes += changes.len();
-            queue.batches.push_back(EventBatch { index, changes });
+            queue.bytes += bytes;
+            queue
+                .batches
+                .push_back((EventBatch { index, changes }, bytes));
             queue.wake();
         }
     }
@@ -341,7 +362,8 @@ impl Registry {
         let subscribers = self.subscribers.lock();
         let ids = subscribers.with_backpressure.iter();
         ids.filter_map(|id| subscribers.queues.get(id))
-            .any(|queue| queue.lock().changes > BACKPRESSURE_CHANGES)
+            .map(|queue| queue.lock())
+            .any(|queue| queue.changes > BACKPRESSURE_CHANGES || queue.bytes > BACKPRESSURE_BYTES)
     }
 
     /// Ends all subscriptions as lagged, because the store has installed a snapshot at `index`.
@@ -402,8 +424,12 @@ impl Subscription {
     pub(crate) fn skip_through(&mut self, index: u64) {
         let mut queue = self.queue.lock();
         queue.skip_through = index;
-        while let Some(batch) = queue.batches.pop_front_if(|batch| batch.index <= index) {
+        while let Some((batch, bytes)) = queue
+            .batches
+            .pop_front_if(|(batch, _)| batch.index <= index)
+        {
             queue.changes -= batch.changes.len();
+            queue.bytes -= bytes;
         }
     }
 }
@@ -432,7 +458,7 @@ mod tests {
             object: AnyObject::Task(Arc::default()),
             old: None,
         });
-        let publish = |index| registry.publish(index, std::iter::once(&change));
+        let publish = |index| registry.publish(index, std::iter::once((&change, 0)));
         let [mut early, mut late] = [(); 2].map(|()| registry.subscribe(&[Interest::All]));
 
         early.skip_through(2);
@@ -442,5 +468,27 @@ mod tests {
         for mut events in [early, late] {
             assert_eq!(events.try_recv().unwrap().unwrap().index, 3);
         }
+    }
+
+    #[test]
+    fn unread_queue_holds_a_bounded_number_of_bytes() {
+        let registry = Arc::new(Registry::default());
+        let change = Arc::new(Change {
+            action: Action::Create,
+            object: AnyObject::Cluster(Arc::default()),
+            old: None,
+        });
+        let [mut read, mut unread] = [(); 2].map(|()| registry.subscribe(&[Interest::All]));
+
+        for index in 1..=100 {
+            registry.publish(index, std::iter::once((&change, QUEUE_BYTES_MAX / 64)));
+            assert_eq!(read.try_recv().unwrap().unwrap().index, index);
+        }
+
+        assert_eq!(Arc::strong_count(&change), 1);
+        assert_eq!(
+            unread.try_recv().unwrap_err(),
+            RecvError::Lagged(Gap::Overflow(65))
+        );
     }
 }

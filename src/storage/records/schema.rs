@@ -235,16 +235,21 @@ impl RecordTable {
     pub(in crate::storage) fn kind(self) -> String {
         [KIND_PREFIX, self.name()].concat()
     }
+
+    /// Returns the selector of all the table's rows.
+    pub(in crate::storage) fn selector(self) -> By {
+        match self {
+            // The history is in no index.
+            RecordTable::History => By::IdPrefix(HISTORY_ID_PREFIX.into()),
+            table => By::Kind(table.kind()),
+        }
+    }
 }
 
 impl<R: Record> Query<R> {
     /// Selects the whole table.
     pub(crate) fn all() -> Query<R> {
-        match R::TABLE {
-            // The history is in no index.
-            RecordTable::History => Query(By::IdPrefix(HISTORY_ID_PREFIX.into()), PhantomData),
-            table => Query(By::Kind(table.kind()), PhantomData),
-        }
+        Query(R::TABLE.selector(), PhantomData)
     }
 
     fn in_index(index: &str, value: &str) -> Query<R> {

@@ -177,12 +177,12 @@ impl ApplyBatch {
             let object = change.stored().map(|object| (object, change.payload.len()));
             self.base.cache.apply_change(&change.row, object, index);
         }
-        Ok(State {
-            view: db.view(),
-            applied: self.applied,
-            summary: self.summary.clone(),
-            cache: self.base.cache.clone(),
-        })
+        for commit in &self.commits {
+            let changes = commit.changes.iter();
+            let changed = changes.map(|change| (&change.change.object, &change.row));
+            self.base.journal.append(commit.index, changed);
+        }
+        Ok(self.base.next(self.applied, self.summary.clone()))
     }
 
     fn write_index_entries(&self, changes: &mut Changes<'_>) {
@@ -202,7 +202,8 @@ impl ApplyBatch {
     /// Emits the events of each entry, in order.
     pub(crate) fn publish_events(&self, events: &Registry) {
         for commit in &self.commits {
-            let changes = commit.changes.iter().map(|change| &change.change);
+            let changes = commit.changes.iter();
+            let changes = changes.map(|change| (&change.change, change.payload.len()));
             events.publish(commit.index, changes);
         }
     }

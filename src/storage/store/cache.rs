@@ -1,5 +1,7 @@
-//! The decoded object cache and the ID Bloom filter, both shared by all views.
+//! The decoded object cache, the slots of derived values and the ID Bloom filter, all shared by all
+//! views.
 
+use std::any::Any;
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -146,8 +148,9 @@ impl ObjectCache {
         index: u64,
     ) {
         // Large objects and history rows are not cached, but an earlier version must not stay
-        // behind.
-        if payload_bytes > PAYLOAD_BYTES_MAX || is_history_row(&row) {
+        // behind. The cluster object is an exception, because most requests read its settings.
+        let is_large = payload_bytes > PAYLOAD_BYTES_MAX && object.table() != Table::Cluster;
+        if is_large || is_history_row(&row) {
             shard.remove(&row);
             return;
         }
@@ -176,6 +179,25 @@ impl ObjectCache {
             let shard = shard.lock();
             (objects + shard.entries.len(), bytes + shard.bytes)
         })
+    }
+}
+
+/// A set of at most one value of each type.
+#[derive(Default)]
+pub(crate) struct Slots(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
+
+impl Slots {
+    /// Returns the value of type `T`, which starts as its default.
+    pub(crate) fn get<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let mut slots = self.0.lock();
+        let found = slots.iter().find(|slot| slot.is::<T>()).cloned();
+        found
+            .and_then(|slot| slot.downcast().ok())
+            .unwrap_or_else(|| {
+                let slot = Arc::<T>::default();
+                slots.push(slot.clone());
+                slot
+            })
     }
 }
 

@@ -504,12 +504,8 @@ impl Store {
     pub(super) fn refresh_view(&self) {
         let _applier = self.lock_applier();
         let state = self.inner.state.load_full();
-        self.inner.state.store(Arc::new(State {
-            view: state.view.db().view(),
-            applied: state.applied,
-            summary: state.summary.clone(),
-            cache: state.cache.clone(),
-        }));
+        let next = state.next(state.applied, state.summary.clone());
+        self.inner.state.store(Arc::new(next));
     }
 
     /// Returns the membership at the applied index.

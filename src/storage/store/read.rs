@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::cache::ObjectCache;
+use super::cache::{ObjectCache, Slots};
 use super::overlay::{IndexState, Overlay, RowState};
 use super::summary::Summary;
 use crate::api::naming::lower;
 use crate::runtime::Progress;
 use crate::storage::db::{Db, View};
+use crate::storage::journal::Journal;
 use crate::storage::log::LogPosition;
 use crate::storage::tables::keys::{self, Id, Index, Key, LookupKeyBuilder};
 use crate::storage::tables::{self, AnyObject, StoreObject, Table, check_selector, rows};
@@ -52,6 +53,9 @@ pub(crate) struct State {
     /// The names and counts of the objects, kept in memory.
     pub summary: Summary,
     pub cache: Arc<ObjectCache>,
+    pub journal: Arc<Journal>,
+    /// The values that have been derived from this database.
+    pub slots: Arc<Slots>,
 }
 
 impl State {
@@ -63,7 +67,21 @@ impl State {
             summary: Summary::load(&view)?,
             view,
             cache: Arc::new(ObjectCache::new(cache_bytes)),
+            journal: Arc::default(),
+            slots: Arc::default(),
         })
+    }
+
+    /// Returns the state that follows this one, on a new snapshot of the same database.
+    pub(super) fn next(&self, applied: LogPosition, summary: Summary) -> State {
+        State {
+            view: self.view.db().view(),
+            applied,
+            summary,
+            cache: self.cache.clone(),
+            journal: self.journal.clone(),
+            slots: self.slots.clone(),
+        }
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<AnyObject>, StoreError> {
@@ -155,14 +173,25 @@ impl Reader<'_> {
         by: &By,
         mut f: impl FnMut(Arc<T>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let table = T::TABLE;
-        check_selector(table, by)?;
-        let visit = &mut |any: AnyObject| {
-            Progress::report();
+        self.each_object(T::TABLE, by, &mut |any: AnyObject| {
             let object = T::from_any(&any).cloned();
             // If the object is not cached, `f` then has the only reference and can avoid a copy.
             drop(any);
             object.map_or(Ok(()), &mut f)
+        })
+    }
+
+    /// Like [`Reader::try_each`], for a table that is chosen at run time.
+    pub(crate) fn each_object<E: From<StoreError>>(
+        &self,
+        table: Table,
+        by: &By,
+        f: Visitor<'_, E>,
+    ) -> Result<(), E> {
+        check_selector(table, by)?;
+        let visit = &mut |object: AnyObject| {
+            Progress::report();
+            f(object)
         };
 
         match by {
@@ -324,6 +353,14 @@ impl Reader<'_> {
         Ok(results)
     }
 
+    /// Returns the keys of a table's rows that have unapplied changes. A key may be repeated.
+    pub(crate) fn unapplied_rows(&self, table: Table) -> Vec<Key> {
+        let prefix = [table as u8];
+        let overlays = self.overlays.iter();
+        let rows = overlays.flat_map(|overlay| overlay.rows_with_prefix(&prefix));
+        rows.map(|(key, _)| key.clone()).collect()
+    }
+
     /// Returns the newest overlay entry for a row.
     fn overlay_row(&self, key: &[u8]) -> Option<&RowState> {
         let overlays = self.overlays.iter().rev();
@@ -385,7 +422,8 @@ impl Reader<'_> {
                 }
                 Ok(entries.into_values().collect())
             }
-            By::CustomPrefix { .. } => {
+            // The summary has all custom entries, and is much faster than a scan of RocksDB.
+            By::Custom { .. } | By::CustomPrefix { .. } => {
                 let entries = self.entries_with_prefix(&prefix()?);
                 Ok(dedup_ids(entries.into_values().collect()))
             }

@@ -451,7 +451,7 @@ impl Tx {
         Ok(())
     }
 
-    fn reader(&self) -> Reader<'_> {
+    pub(in crate::storage) fn reader(&self) -> Reader<'_> {
         Reader {
             state: &self.state,
             overlays: [&self.pending, &self.own_overlay],

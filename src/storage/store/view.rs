@@ -9,6 +9,7 @@ use super::source::Source;
 use super::summary::RunningOnDownNodes;
 use crate::api::task::is_down;
 use crate::api::types::{Node, Task, TaskState};
+use crate::storage::journal::Subject;
 use crate::storage::records::Query;
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::tables::{By, StoreObject, Table, rows};
@@ -60,7 +61,7 @@ impl ReadTx {
         }
     }
 
-    fn reader(&self) -> Reader<'_> {
+    pub(in crate::storage) fn reader(&self) -> Reader<'_> {
         Reader {
             state: &self.state,
             overlays: [&self.overlay; 2],
@@ -113,6 +114,17 @@ impl ReadTx {
     /// Returns an upper bound on the number of records in all tables, in constant time.
     pub(crate) fn record_count(&self) -> u64 {
         self.state.summary.count(Table::Resource)
+    }
+
+    /// Returns the IDs of the rows that have been written or deleted since the view at `applied`,
+    /// or `None` if there were too many to remember.
+    pub(crate) fn ids_changed_since(&self, subject: Subject, applied: u64) -> Option<Vec<String>> {
+        let changed = self
+            .state
+            .journal
+            .between(subject, applied, self.applied())?;
+        let id = |row: &[u8]| rows::id_of(&row[1..]).ok().map(str::to_owned);
+        changed.iter().map(|row| id(row)).collect()
     }
 
     /// Counts the tasks last reported running on a node that is down. The result is cached.

@@ -4,6 +4,7 @@ mod applied;
 mod batches;
 mod corruption;
 mod costs;
+mod derived;
 mod directories;
 mod model;
 mod records;
