@@ -38,6 +38,7 @@ use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, STABLE_AFTER};
 use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::Homes;
+use crate::services::model::volumes::loader::{Loader, node_names};
 use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
 use crate::services::model::workload::{Goal, Phase, Workload};
@@ -265,8 +266,9 @@ impl WorkloadFacts {
             workload.read_awaited_nodes(view)?;
         }
         workload.read_cluster(view)?;
-        workload.read_data(waits.homes()?);
-        workload.restore = RestoreReport::read_nodes(view, waits.homes()?)?;
+        workload.read_data(&Loader::read_in_use(view)?);
+        workload.node_names = node_names(view)?;
+        workload.restore = RestoreReport::read_nodes(view, &workload.node_names)?;
         Ok(workload)
     }
 
@@ -290,7 +292,6 @@ impl WorkloadFacts {
     }
 
     fn read_data(&mut self, homes: &Homes) {
-        self.node_names = homes.node_names();
         for facts in self.services.values_mut() {
             facts.data = DataFacts::of(homes, &facts.service);
         }

@@ -340,7 +340,10 @@ impl World {
 
     pub(super) fn volumes(&self) -> ScriptResult<String> {
         let mut text = String::new();
-        for volume in self.store.view(|view| stored::list(view, |_| true))? {
+        for volume in self
+            .store
+            .view(|view| stored::list(view, crate::storage::Query::all(), |_| true))?
+        {
             write!(text, "{}/{}:", volume.name, volume.slot)?;
             for copy in volume.copies {
                 let mark = if copy.left_behind {

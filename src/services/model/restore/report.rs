@@ -10,9 +10,11 @@ use crate::api::naming::node_display_name;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, task};
+use crate::services::model::remedy::NodeNames;
 use crate::services::model::remedy::removal_flags;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::homes::Homes;
+use crate::services::model::volumes::loader::node_names;
 use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::{awaited, pin};
 use crate::storage::{By, ReadTx, StoreError};
@@ -28,12 +30,14 @@ impl RestoreReport {
     }
 
     /// Builds the cheap part of the report on a restore: its phase and the state of the nodes.
-    pub(crate) fn read_nodes(view: &ReadTx, homes: &Homes) -> Result<RestoreReport, StoreError> {
+    pub(crate) fn read_nodes(
+        view: &ReadTx,
+        names: &NodeNames,
+    ) -> Result<RestoreReport, StoreError> {
         let mut report = RestoreReport::default();
         report.set_phase(super::phase(view)?);
         report.archive_unix_seconds = super::archive_time(view)?;
 
-        let names = homes.node_names();
         let states = super::nodes(view)?;
         report.is_preliminary =
             report.phase() == RestorePhase::Comparing && !states.iter().any(|it| it.is_awaited());
@@ -73,13 +77,13 @@ impl RestoreReport {
     /// Builds the full report on a restore. While the cluster is paused, that reads every service
     /// and the tasks of every node that has reported.
     pub(crate) fn read(view: &ReadTx) -> Result<RestoreReport, StoreError> {
-        let homes = Homes::read(view)?;
-        let mut report = RestoreReport::read_nodes(view, &homes)?;
+        let mut report = RestoreReport::read_nodes(view, &node_names(view)?)?;
         report.awaited_volumes = awaited::list_with_users(view)?;
         if !report.phase().is_paused() {
             return Ok(report);
         }
         report.gone = gone_tasks(view)?;
+        let homes = Homes::read(view)?;
         for service in view.find::<Service>(By::All)? {
             let replicas = data::unconfirmed(view, &service)?;
             if !replicas.is_empty() {

@@ -22,7 +22,6 @@ use crate::api::task::{self, RUNNING};
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::facts::TaskFacts;
-use crate::services::model::remedy::NodeNames;
 use crate::services::model::workload::Workload;
 use crate::storage::{By, Change, Query, ReadTx, Source as _, StoreError, Stored};
 
@@ -219,13 +218,6 @@ impl Homes {
         &self.nodes
     }
 
-    pub(crate) fn node_names(&self) -> NodeNames {
-        let nodes: Vec<&Node> = self.nodes.values().map(|node| &**node).collect();
-        let copies = self.entries.values().flat_map(|entry| &entry.copies);
-        let removed = copies.filter(|copy| !self.nodes.contains_key(&copy.node_id));
-        NodeNames::new(&nodes, removed.map(|copy| copy.hostname.as_str()))
-    }
-
     /// Loads the cluster's settings and the volume records, but no nodes, services or tasks.
     pub(crate) fn read_records(view: &ReadTx) -> Result<Homes, StoreError> {
         let mut homes = Homes::default();
@@ -386,7 +378,7 @@ impl Homes {
         true
     }
 
-    fn observe_shared(&mut self, shared: SharedDirectories) {
+    pub(super) fn observe_shared(&mut self, shared: SharedDirectories) {
         if let Some(owner) = self.services.get_mut(&shared.service) {
             owner.policy.shared_paths.clone_from(&shared.paths);
         }
@@ -403,12 +395,16 @@ impl Homes {
         true
     }
 
-    fn observe_pin(&mut self, pin: VolumePin) {
+    pub(super) fn observe_pin(&mut self, pin: VolumePin) {
         self.growth += 1;
         self.pins.insert(pin.service.clone(), pin);
     }
 
-    fn observe_volume(&mut self, old: Option<LocalVolume>, new: Option<Stored<LocalVolume>>) {
+    pub(super) fn observe_volume(
+        &mut self,
+        old: Option<LocalVolume>,
+        new: Option<Stored<LocalVolume>>,
+    ) {
         let version = new.as_ref().map_or(0, |new| new.version);
 
         // Split the volume's locations by service. A service that is only in the old record gets an

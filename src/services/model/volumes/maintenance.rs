@@ -9,7 +9,7 @@ use crate::api::admin::VolumePin;
 use crate::api::naming::node_display_name;
 use crate::api::task::RUNNING;
 use crate::api::types::{Node, Service, Task};
-use crate::storage::{By, ReadTx, StoreError, Tx};
+use crate::storage::{By, Query, ReadTx, StoreError, Tx};
 
 /// The key under which data locations are indexed: volume name, service name and replica number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,7 +115,7 @@ pub(crate) fn renames(view: &ReadTx) -> Result<Vec<MaintenanceOp>, StoreError> {
         names.insert(node.id.clone(), node_display_name(&node));
     }
 
-    let outdated = stored::list(view, |volume| {
+    let outdated = stored::list(view, Query::all(), |volume| {
         volume.copies.iter().any(|copy| {
             let name = names.get(&copy.node_id);
             name.is_some_and(|name| *name != copy.hostname)

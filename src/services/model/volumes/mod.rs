@@ -15,6 +15,7 @@
 //! - `decision`: the pure function that says where a task may run.
 //! - `tasks`: the checks and edits that accompany a task's changes, in their transactions.
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
+//! - `loader`: the part of that index which a report needs.
 //! - `awaited`: the volumes whose data must be confirmed on a restored host.
 //! - `options`: the guard against a driver or options that an Engine ignores.
 //! - `diagnosis`: the texts and remedies for a task that is separated from its data.
@@ -26,6 +27,7 @@ pub(crate) mod decision;
 pub(crate) mod diagnosis;
 pub(crate) mod directories;
 pub(crate) mod homes;
+pub(crate) mod loader;
 pub(crate) mod maintenance;
 pub(crate) mod options;
 pub(crate) mod pin;

@@ -154,13 +154,14 @@ pub(super) fn trim_removed(
     Ok(())
 }
 
-/// Returns the records for which `matches` is true, sorted by name and slot.
+/// Returns those of the selected records for which `matches` is true, sorted by name and slot.
 pub(crate) fn list(
     view: &ReadTx,
+    query: Query<LocalVolume>,
     matches: impl Fn(&LocalVolume) -> bool,
 ) -> Result<Vec<LocalVolume>, StoreError> {
     let mut volumes = Vec::new();
-    view.each_record(Query::<LocalVolume>::all(), |stored| {
+    view.each_record(query, |stored| {
         if matches(&stored.record) {
             volumes.push(stored.record);
         }

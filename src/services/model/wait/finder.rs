@@ -1,13 +1,14 @@
 //! The analysis that finds out why a task is not running, and returns a [`Wait`].
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::{Cause, Found, HomeFault, Stage, Wait, cluster_volumes, placement};
+use super::usage::{EmptyNodes, Usage};
+use super::{Cause, Found, HomeFault, NAMED_TASKS_MAX, Stage, Wait, cluster_volumes, placement};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::pair;
 use crate::api::release::owner_name;
@@ -28,10 +29,10 @@ use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::diagnosis::{self, Outage};
-use crate::services::model::volumes::homes::Homes;
+use crate::services::model::volumes::loader::Loader;
 use crate::services::model::volumes::spec::Replica;
 use crate::services::model::workload::Workload;
-use crate::storage::{By, ReadTx, StoreError};
+use crate::storage::{By, Derived as _, ReadTx, StoreError};
 
 /// Maximum number of nodes that are examined for all pending tasks together. The waits of further
 /// tasks quote the scheduler's error.
@@ -43,15 +44,14 @@ const DOWN_NODES_MAX: usize = 5;
 /// `None` while the scheduler has not loaded them.
 type Surveyor<'a> = &'a dyn Fn(&Task) -> Option<Survey>;
 
-/// An analyzer of waiting tasks in one store view. It builds its indexes lazily.
+/// An analyzer of waiting tasks in one store view. It reads only what the tasks in question need.
 pub(crate) struct Waits<'a> {
     view: &'a ReadTx,
     now: Timestamp,
     scheduler: Option<Surveyor<'a>>,
-    homes: OnceCell<Result<Homes, StoreError>>,
-    /// The nodes without their tasks, which is enough for most filters.
-    empty_nodes: OnceCell<Result<Nodes, StoreError>>,
-    used_nodes: OnceCell<Result<Nodes, StoreError>>,
+    volumes: RefCell<Loader<'a>>,
+    /// Whether to search for the remedies that take much work to find.
+    is_thorough: bool,
     examined_nodes: Cell<usize>,
     readiness: Readiness,
 }
@@ -62,9 +62,8 @@ impl<'a> Waits<'a> {
             view,
             now,
             scheduler: None,
-            homes: OnceCell::new(),
-            empty_nodes: OnceCell::new(),
-            used_nodes: OnceCell::new(),
+            volumes: RefCell::new(Loader::new(view)),
+            is_thorough: true,
             examined_nodes: Cell::new(0),
             readiness: Readiness::at(now),
         }
@@ -76,9 +75,10 @@ impl<'a> Waits<'a> {
         self
     }
 
-    pub(crate) fn homes(&self) -> Result<&Homes, StoreError> {
-        let homes = self.homes.get_or_init(|| Homes::read(self.view));
-        homes.as_ref().map_err(Clone::clone)
+    /// Leaves out the remedies that take much work to find, for a caller that shows none.
+    pub(crate) fn without_costly_remedies(mut self) -> Waits<'a> {
+        self.is_thorough = false;
+        self
     }
 
     /// Groups a service's active tasks that are not running, so that one [`Wait`] serves for all
@@ -172,7 +172,9 @@ impl<'a> Waits<'a> {
         }
         if let Cause::Home(home, _) = &cause {
             remedies.extend(diagnosis::declare_shared(editable, home));
-            if old.is_none() && !diagnosis::is_under_maintenance(self.homes()?, home) {
+            let mut volumes = self.volumes.borrow_mut();
+            volumes.load_host(&home.node_id, &home.hostname)?;
+            if old.is_none() && !diagnosis::is_under_maintenance(volumes.homes(), home) {
                 remedies.extend(diagnosis::leave(editable, home));
             }
         }
@@ -283,6 +285,10 @@ impl<'a> Waits<'a> {
     /// Returns the ways to get an address. Down nodes and their tasks keep their addresses until
     /// they are removed, because they may still be running.
     fn free_addresses(&self, task: &Task) -> Result<Vec<Remedy>, StoreError> {
+        if !self.is_thorough {
+            return Ok(Vec::new());
+        }
+
         // A task that waits for the allocator has only the spec of its endpoint.
         let publishes_port = needs_ingress(task.endpoint().spec.as_ref());
         let is_wanted = |network: &Network| {
@@ -290,8 +296,12 @@ impl<'a> Waits<'a> {
             wanted.any(|config| config.target == network.id)
                 || (is_ingress(network) && publishes_port)
         };
-        let holders = self.homes()?.nodes().values().filter(|node| {
-            task::is_down(node)
+        let mut down = Vec::new();
+        for id in self.view.down_node_ids()? {
+            down.extend(self.view.get::<Node>(id)?);
+        }
+        let holders = down.iter().filter(|node| {
+            pair::engine_id(node).is_none()
                 && node
                     .attachments
                     .iter()
@@ -320,7 +330,7 @@ impl<'a> Waits<'a> {
         results: &mut Option<Survey>,
     ) -> Result<Found, StoreError> {
         let decision = self.decide(task)?;
-        if let Some(found) = self.for_data(service, &decision)? {
+        if let Some(found) = self.for_data(service, &decision) {
             return Ok(found);
         }
 
@@ -352,25 +362,35 @@ impl<'a> Waits<'a> {
             if let Decision::Require(home) = &decision {
                 needs.volume = Some((home.volumes.join(" "), Some(home.node_id.clone())));
             }
-            let mut vacated = None;
-            if let Some(old) = old
-                && needs.depends_on_usage()
-                && is_refused(task)
-            {
-                vacated = Some(placement::without(self.used_nodes()?, old));
-            }
-            *results = self.survey(task, &needs, vacated.as_ref())?;
+            let vacated = old.filter(|_| needs.depends_on_usage() && is_refused(task));
+            *results = self.survey(task, &needs, vacated)?;
 
             if let Some(survey) = results.as_ref().filter(|survey| survey.suitable == 0) {
                 // If the task is bound to one node, name the tasks that are in its way there.
-                let only = placement::only_node(self.empty_nodes()?, task, &needs);
+                let find = |nodes: &mut EmptyNodes| placement::only_node(&nodes.0, task, &needs);
+                let only = EmptyNodes::read(self.view, find)?;
+                let only = only.as_deref();
                 if let Some(node) = only
                     && needs.depends_on_usage()
                 {
-                    let nodes = vacated.as_ref().unwrap_or(self.used_nodes()?);
-                    holders = placement::holders(self.view, nodes, task, node)?;
-                    holders.retain(|holder| old.is_none_or(|old| old.id != holder.id));
-                    remedies.extend(placement::make_room(nodes, task, node, &holders));
+                    Usage::examine(self.view, &needs, vacated, |usage| {
+                        let all = usage.holders(self.view, task, &node.id)?;
+                        let others = all
+                            .iter()
+                            .filter(|it| old.is_none_or(|old| old.id != it.id));
+                        // One more than a text names shows that there are others.
+                        holders.extend(others.clone().take(NAMED_TASKS_MAX + 1).cloned());
+                        if self.is_thorough {
+                            let others = Vec::from_iter(others);
+                            remedies.extend(placement::make_room(
+                                usage.nodes(),
+                                task,
+                                node,
+                                &others,
+                            ));
+                        }
+                        Ok(())
+                    })?;
                 }
                 remedies.extend(placement::remedies(survey, task.spec(), only));
             }
@@ -387,63 +407,50 @@ impl<'a> Waits<'a> {
         Ok((cause, remedies))
     }
 
-    /// Runs the placement filters. `vacated`, if given, has the nodes without the task's
-    /// predecessor. The store is not read for a task that the scheduler has yet to try.
+    /// Runs the placement filters. `vacated`, if given, is the predecessor whose resources the task
+    /// may use. The store is not read for a task that the scheduler has yet to try.
     fn survey(
         &self,
         task: &Task,
         needs: &Requirements,
-        vacated: Option<&Nodes>,
+        vacated: Option<&Task>,
     ) -> Result<Option<Survey>, StoreError> {
-        let from_scheduler = self.scheduler.and_then(|survey| survey(task));
-        let nodes = if let Some(nodes) = vacated {
-            nodes
-        } else if from_scheduler.is_some() || !is_refused(task) {
-            return Ok(from_scheduler);
-        } else if needs.depends_on_usage() {
-            self.used_nodes()?
-        } else {
-            self.empty_nodes()?
-        };
+        if vacated.is_none() {
+            let from_scheduler = self.scheduler.and_then(|survey| survey(task));
+            if from_scheduler.is_some() || !is_refused(task) {
+                return Ok(from_scheduler);
+            }
+        }
 
         let skip = |id: &str| !task.node_id.is_empty() && task.node_id != id;
-        Ok(Some(survey(nodes, &task.service_id, needs, skip)))
-    }
-
-    fn empty_nodes(&self) -> Result<&Nodes, StoreError> {
-        self.empty_nodes
-            .get_or_init(|| placement::read_nodes(self.view))
-            .as_ref()
-            .map_err(Clone::clone)
-    }
-
-    fn used_nodes(&self) -> Result<&Nodes, StoreError> {
-        self.used_nodes
-            .get_or_init(|| placement::read_usage(self.view))
-            .as_ref()
-            .map_err(Clone::clone)
+        let run = |nodes: &Nodes| Some(survey(nodes, &task.service_id, needs, skip));
+        if needs.depends_on_usage() {
+            Usage::examine(self.view, needs, vacated, |usage| Ok(run(usage.nodes())))
+        } else {
+            EmptyNodes::read(self.view, |nodes| run(&nodes.0))
+        }
     }
 
     fn decide(&self, task: &Task) -> Result<Decision, StoreError> {
-        Ok(match Replica::of_task(task) {
-            Some(replica) => self.homes()?.decide_for(&replica),
-            None => Decision::ANYWHERE,
-        })
+        let Some(replica) = Replica::of_task(task) else {
+            return Ok(Decision::ANYWHERE);
+        };
+        let mut volumes = self.volumes.borrow_mut();
+        volumes.load_for(&replica)?;
+        Ok(volumes.homes().decide_for(&replica))
     }
 
     /// Explains why a task's local volumes rule out every node, whatever its capacity, if they do.
-    fn for_data(
-        &self,
-        service: &Service,
-        decision: &Decision,
-    ) -> Result<Option<Found>, StoreError> {
+    /// `decision` is a result of [`Waits::decide`], which has loaded the nodes that it names.
+    fn for_data(&self, service: &Service, decision: &Decision) -> Option<Found> {
+        let volumes = self.volumes.borrow();
         let remedies = match decision {
             Decision::Require(home) => {
-                let constraints = diagnosis::unmet_constraints(self.homes()?, service, home);
+                let constraints = diagnosis::unmet_constraints(volumes.homes(), service, home);
                 let service = service.spec().annotations().name.clone();
-                let (remedies, fault) = match Outage::of(self.homes()?, home) {
+                let (remedies, fault) = match Outage::of(volumes.homes(), home) {
                     Some(outage) => (outage.remedies.clone(), HomeFault::Outage(outage)),
-                    None if constraints.is_empty() => return Ok(None),
+                    None if constraints.is_empty() => return None,
                     None => (
                         vec![Remedy::RemoveConstraints {
                             service,
@@ -452,17 +459,19 @@ impl<'a> Waits<'a> {
                         HomeFault::Constraints,
                     ),
                 };
-                return Ok(Some((Cause::Home(home.clone(), fault), remedies)));
+                return Some((Cause::Home(home.clone(), fault), remedies));
             }
-            Decision::Conflict(homes) => diagnosis::resolve_conflict(self.homes()?, service, homes),
+            Decision::Conflict(homes) => {
+                diagnosis::resolve_conflict(volumes.homes(), service, homes)
+            }
             Decision::AwaitHome { service, .. } => vec![Remedy::Explain {
                 service: service.clone(),
             }],
             Decision::Anywhere { .. } | Decision::Prefer(_) | Decision::Pinned { .. } => {
-                return Ok(None);
+                return None;
             }
         };
-        Ok(Some((Cause::NoHome(decision.clone()), remedies)))
+        Some((Cause::NoHome(decision.clone()), remedies))
     }
 
     fn on_lost_node(
@@ -482,7 +491,7 @@ impl<'a> Waits<'a> {
         }
 
         if task::is_down(&node)
-            && let Some(found) = self.for_data(service, &self.decide(task)?)?
+            && let Some(found) = self.for_data(service, &self.decide(task)?)
         {
             return Ok(found);
         }

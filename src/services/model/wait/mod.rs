@@ -11,6 +11,7 @@
 pub(crate) mod cluster_volumes;
 mod finder;
 mod placement;
+mod usage;
 
 use std::fmt;
 use std::sync::Arc;
@@ -104,8 +105,8 @@ pub(crate) enum Cause {
     Allocation(Option<AllocationFailure>),
     /// The scheduler has not processed the task yet.
     Scheduler,
-    /// The task is unschedulable. If it is bound to one node, `holders` are the tasks that use the
-    /// resources which it needs there.
+    /// The task is unschedulable. If it is bound to one node, `holders` are the first of the tasks
+    /// that use the resources which it needs there.
     Node { holders: Vec<Arc<Task>> },
     /// The task will fit once the service with this name has replaced an old task.
     Room { service: String },

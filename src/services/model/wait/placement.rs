@@ -1,67 +1,32 @@
 //! The remedies for an unschedulable task.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
+use super::usage::usage_of;
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
-use crate::api::task::{self, ASSIGNED, RUNNING};
+use crate::api::task;
 use crate::api::types::{Node, Task, TaskSpec};
-use crate::api::{generic, pair};
 use crate::services::model::csi::claims::{Cause, Obstacle};
-use crate::services::model::csi::reservations::Reservations;
-use crate::services::model::filters::nodes::{NodeIndex, Nodes, TaskUsage, host_ports};
-use crate::services::model::filters::rejection::{Reason, Resource};
-use crate::services::model::filters::survey::{RejectionGroup, Survey, survey};
+use crate::services::model::filters::nodes::{NodeIndex, Nodes};
+use crate::services::model::filters::rejection::Reason;
+use crate::services::model::filters::survey::{RejectionGroup, Survey};
 use crate::services::model::filters::{Requirements, text};
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, TaskRemedy};
 use crate::services::model::volumes::spec::Replica;
-use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of services that are considered for moving away, to make room for a task.
 const MOVED_SERVICES_MAX: usize = 16;
 
-/// Reads the nodes as the scheduler sees them, but without their tasks.
-pub(super) fn read_nodes(view: &ReadTx) -> Result<Nodes, StoreError> {
-    let mut nodes = Nodes::default();
-    view.each::<Node>(By::All, |node| {
-        if pair::engine_id(node).is_none() {
-            nodes.set_node(node);
-        }
-    })?;
-    Ok(nodes)
-}
-
-/// Reads the nodes with their tasks and cluster volumes.
-pub(super) fn read_usage(view: &ReadTx) -> Result<Nodes, StoreError> {
-    let mut nodes = read_nodes(view)?;
-    nodes.reservations = Reservations::read(view)?;
-    let is_placed = |_, observed| (ASSIGNED..=RUNNING).contains(&observed);
-    view.each_task_in_states(is_placed, |task| {
-        let index = nodes.find_or_allocate(&task.node_id);
-        add(&mut nodes, index, task);
-    })?;
-    Ok(nodes)
-}
-
-/// Returns a copy of the nodes without the task `old`, whose resources its replacement may use.
-pub(super) fn without(nodes: &Nodes, old: &Task) -> Nodes {
-    let mut nodes = nodes.copy(|_| true);
-    if let Some(index) = nodes.find(&old.node_id) {
-        nodes.remove_task(index, &old.id, &usage(old));
-        nodes.reservations.forget(&old.id);
-    }
-    nodes
-}
-
 fn add(nodes: &mut Nodes, index: NodeIndex, task: &Task) {
     let id: Arc<str> = task.id.as_str().into();
-    nodes.add_task(index, &id, &usage(task), &task.assigned_generic_resources);
+    nodes.add_task(
+        index,
+        &id,
+        &usage_of(task),
+        &task.assigned_generic_resources,
+    );
     nodes.reservations.observe_task(&id, task);
-}
-
-fn usage(task: &Task) -> TaskUsage {
-    TaskUsage::of(task.service_id.as_str().into(), task)
 }
 
 fn fits(nodes: &Nodes, index: NodeIndex, task: &Task, needs: &Requirements) -> bool {
@@ -72,64 +37,16 @@ fn fits(nodes: &Nodes, index: NodeIndex, task: &Task, needs: &Requirements) -> b
 }
 
 /// Returns the node to which a task is bound: by its data, its constraints or its mode.
-pub(super) fn only_node<'a>(
-    nodes: &'a Nodes,
-    task: &Task,
-    needs: &Requirements,
-) -> Option<&'a Node> {
+pub(super) fn only_node(nodes: &Nodes, task: &Task, needs: &Requirements) -> Option<Arc<Node>> {
     let all = nodes
         .ranking()
         .filter_map(|index| nodes.node_and_info(index));
-    let mut allowed = all.map(|(node, _)| &**node).filter(|node| {
+    let mut allowed = all.map(|(node, _)| node).filter(|node| {
         (task.node_id.is_empty() || task.node_id == node.id)
             && needs.static_rejection(node).is_none()
     });
     let first = allowed.next()?;
-    allowed.next().is_none().then_some(first)
-}
-
-/// Returns the tasks that hold the resources or the port which `task` lacks on a node, those with
-/// the largest share first.
-pub(super) fn holders(
-    view: &ReadTx,
-    nodes: &Nodes,
-    task: &Task,
-    node: &Node,
-) -> Result<Vec<Arc<Task>>, StoreError> {
-    let needs = Requirements::of(task);
-    let rejections = survey(nodes, &task.service_id, &needs, |id| id != node.id).rejections;
-    let lacking = match rejections.first().map(|group| &group.reason) {
-        Some(Reason::Resources(lacking)) => lacking.as_slice(),
-        _ => &[],
-    };
-
-    // Measure what each other task takes of what is lacking. A host port counts most.
-    let shares = |other: &Task| {
-        let reserved = task::reservations(other);
-        let has_port = host_ports(other)
-            .iter()
-            .any(|port| needs.host_ports.contains(port));
-        let amounts = lacking.iter().map(|resource| match resource {
-            Resource::Cpu => reserved.nano_cpus,
-            Resource::Memory => reserved.memory_bytes,
-            Resource::Generic(kind) => generic::amount(&reserved.generic, kind).unwrap_or(0),
-        });
-        let mut shares = vec![i64::from(has_port)];
-        shares.extend(amounts);
-        shares
-    };
-
-    let mut holders = view.find::<Task>(By::NodeId(node.id.clone()))?;
-    holders
-        .retain(|other| !task::has_stopped(other) && shares(other).iter().any(|share| *share > 0));
-    holders.sort_by_cached_key(|holder| {
-        (
-            Reverse(shares(holder)),
-            holder.service_annotations().name.clone(),
-            holder.slot,
-        )
-    });
-    Ok(holders)
+    allowed.next().is_none().then(|| Arc::clone(first))
 }
 
 /// Suggests which services of the `holders` to move away so that `task` fits on its node. A service
@@ -138,9 +55,10 @@ pub(super) fn make_room(
     nodes: &Nodes,
     task: &Task,
     node: &Node,
-    holders: &[Arc<Task>],
+    holders: &[&Arc<Task>],
 ) -> Option<Remedy> {
     let index = nodes.find(&node.id)?;
+    nodes.ranking().find(|other| *other != index)?;
     let needs = Requirements::of(task);
 
     let mut service_ids: Vec<&str> = Vec::new();
@@ -148,7 +66,10 @@ pub(super) fn make_room(
         .iter()
         .filter(|holder| holder.service_id != task.service_id && is_movable(holder))
     {
-        if service_ids.len() < MOVED_SERVICES_MAX && !service_ids.contains(&&*holder.service_id) {
+        if service_ids.len() == MOVED_SERVICES_MAX {
+            break;
+        }
+        if !service_ids.contains(&&*holder.service_id) {
             service_ids.push(&holder.service_id);
         }
     }
@@ -161,6 +82,7 @@ pub(super) fn make_room(
         let tasks: Vec<_> = holders
             .iter()
             .filter(|holder| holder.service_id == *id)
+            .copied()
             .collect();
         let Some(moved) = move_away(nodes.copy(is_involved), index, &tasks) else {
             continue;
@@ -190,7 +112,7 @@ fn move_away(mut nodes: Nodes, from: NodeIndex, tasks: &[&Arc<Task>]) -> Option<
         let to = nodes
             .ranking()
             .find(|to| *to != from && fits(&nodes, *to, task, &needs))?;
-        nodes.remove_task(from, &task.id, &usage(task));
+        nodes.remove_task(from, &task.id, &usage_of(task));
         add(&mut nodes, to, task);
     }
     Some(nodes)

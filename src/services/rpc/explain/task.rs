@@ -16,6 +16,7 @@ use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::history::has_exited;
 use crate::services::model::tasks::lifecycle::needs_restart;
 use crate::services::model::volumes::decision::Decision;
+use crate::services::model::volumes::loader::node_names;
 use crate::services::model::wait::{Stage, Wait};
 use crate::services::rpc::control::ControlResult;
 
@@ -99,7 +100,7 @@ fn explain_wait(
     // Leave out the remedy that only says to run this very command.
     let service = wait.task.service_annotations().name.clone();
     let this_command = Remedy::Explain { service };
-    let names = context.waits.homes()?.node_names();
+    let names = node_names(context.view)?;
     let remedies = wait
         .remedies
         .iter()

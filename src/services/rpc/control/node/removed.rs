@@ -334,7 +334,7 @@ impl Nodes for ControlService {
     ) -> Result<Response<ListLocalVolumesResponse>, Status> {
         let read = |tx: &ReadTx| {
             Ok(ListLocalVolumesResponse {
-                volumes: stored::list(tx, |_| true)?,
+                volumes: stored::list(tx, Query::all(), |_| true)?,
                 cluster_volumes: super::cluster_volumes::list(tx)?,
             })
         };

@@ -17,7 +17,7 @@ use crate::services::model::volumes::spec::local_volumes;
 use crate::services::model::volumes::{awaited, pin, stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::{ControlService, fetch, required};
-use crate::storage::{By, Source as _, StoreError, Tx};
+use crate::storage::{By, Query, Source as _, StoreError, Tx};
 
 /// Number of records per transaction. Each may bring the rewrite of a task.
 const RECORDS_PER_TRANSACTION: usize = 32;
@@ -65,11 +65,12 @@ async fn release_local(
     request: ReleaseVolumeRequest,
 ) -> ControlResult<Vec<LocalVolume>> {
     let name = required(&request.name)?.to_owned();
+    let query = Query::volumes_named(&name);
     let matches = move |volume: &LocalVolume, copy: &DataCopy| {
         volume.name == request.name
             && (request.node_id.is_empty() || copy.node_id == request.node_id)
     };
-    let keys = find(control, matches.clone()).await?;
+    let keys = find(control, query, matches.clone()).await?;
     if keys.is_empty() {
         return Err(ControlError::not_found("record of volume", &name));
     }
@@ -108,7 +109,7 @@ pub(super) async fn transfer(
         .read_object(&request.to_node_id, |_: Option<Node>| ())
         .await?;
 
-    let keys = find(control, move |_, copy| copy.node_id == from).await?;
+    let keys = find(control, Query::all(), move |_, copy| copy.node_id == from).await?;
     let transferred = edit_all(control, keys, move |tx, _, copy| {
         if copy.node_id != request.from_node_id {
             return Ok(Edit::Keep);
@@ -132,7 +133,7 @@ pub(super) async fn inherit(
         copy.node_id == request.former_engine_id
             && (is_directory(&volume.name) || names.contains(&volume.name))
     };
-    let keys = find(control, matches.clone()).await?;
+    let keys = find(control, Query::all(), matches.clone()).await?;
     let edited = edit_all(control, keys, move |tx, volume, copy| {
         let awaited = tx.get_record::<AwaitedVolume>((&copy.node_id, &volume.name))?;
         let is_missing = awaited.is_some_and(|awaited| awaited.state() != State::Unchecked);
@@ -153,10 +154,11 @@ pub(super) async fn forget(
     control: &ControlService,
     request: ForgetVolumeRequest,
 ) -> ControlResult<()> {
+    let query = Query::volumes_named(&request.name);
     let matches = move |volume: &LocalVolume, copy: &DataCopy| {
         volume.name == request.name && copy.node_id == request.node_id
     };
-    let keys = find(control, matches.clone()).await?;
+    let keys = find(control, query, matches.clone()).await?;
     let edited = edit_all(control, keys, move |tx, volume, copy| {
         let is_needed = matches!(copy.role, Role::Home | Role::TentativeHome)
             && (stored::copies_of(volume, &copy.service).len() > 1
@@ -167,10 +169,11 @@ pub(super) async fn forget(
     edited.await.map(drop)
 }
 
-/// Returns the names and slots of the records that have a matching copy. They are sorted by slot,
-/// so that the volumes of a replica tend to change together.
+/// Returns the names and slots of the selected records that have a matching copy. They are sorted by
+/// slot, so that the volumes of a replica tend to change together.
 async fn find(
     control: &ControlService,
+    query: Query<LocalVolume>,
     matches: impl Fn(&LocalVolume, &DataCopy) -> bool + Send + 'static,
 ) -> ControlResult<Vec<(String, u64)>> {
     let has_match = move |volume: &LocalVolume| {
@@ -179,7 +182,7 @@ async fn find(
             .iter()
             .any(|copy| matches(volume, &copy.clone().into()))
     };
-    let found = control.list_for_write(move |view| Ok(stored::list(view, has_match)?));
+    let found = control.list_for_write(move |view| Ok(stored::list(view, query, has_match)?));
     let mut found = found.await?;
     found.sort_by_key(|volume| volume.slot);
     Ok(found
