@@ -68,6 +68,7 @@ impl Sizes {
 /// The size of the change history, by stack, category (data, specs or records) and age.
 pub(super) struct Usage {
     range_width: u64,
+    bytes: u64,
     stacks: BTreeMap<String, ByContent<Sizes>>,
 }
 
@@ -75,8 +76,14 @@ impl Usage {
     pub(super) fn new(applied_index: u64) -> Usage {
         Usage {
             range_width: applied_index / RANGES + 1,
+            bytes: 0,
             stacks: BTreeMap::new(),
         }
+    }
+
+    /// Returns the size of all that has been added.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     pub(super) fn add(&mut self, stack: &str, content: Content, index: u64, bytes: u64) {
@@ -89,6 +96,7 @@ impl Usage {
 
         let range_end = (index - index % self.range_width).saturating_add(self.range_width);
         *sizes.0.entry(range_end).or_default() += bytes;
+        self.bytes += bytes;
     }
 
     /// Raises the raft indexes below which history is deleted, so that at most `limit` bytes

@@ -1,7 +1,11 @@
 //! Garbage collection of the change history, by age and by size.
 //!
-//! Writers only append. A sweep reads the whole history and deletes what has expired, so the limits
-//! can be exceeded until the next one. [`budget`] divides the size limit among the stacks.
+//! Writers only append. A sweep deletes what has expired, so the limits can be exceeded until the
+//! next one. [`budget`] divides the size limit among the stacks.
+//!
+//! The first sweep of a leader reads the whole history, and notes each object's size and next
+//! expiry. Later sweeps read only the objects that have changed or expired since, until the history
+//! exceeds its size limit or the settings change.
 //!
 //! A *horizon* is the newest raft index at which a record has been deleted, like etcd's compaction
 //! revision: the history before it is incomplete. There is one for the cluster, and one for each
@@ -10,8 +14,9 @@
 mod budget;
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -24,12 +29,12 @@ use crate::services::model::history::row::{HORIZON_ID, Part, Row, Verb};
 use crate::services::model::history::{
     Settings, hash_in, id_prefix, is_confidential, stack_horizon_id,
 };
-use crate::storage::{Query, ReadTx, Source as _, Store, StoreError, Tx};
+use crate::storage::{Query, ReadTx, RecordTable, Source as _, Store, StoreError, Subject, Tx};
 use budget::{Content, Cutoffs, Usage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// After garbage-collecting the history, one periodic check is skipped per this many stored rows,
-/// up to [`SKIPPED_CHECKS_MAX`]. That bounds the collector's share of the CPU.
+/// After a sweep of the whole history, one periodic check is skipped per this many stored rows, up
+/// to [`SKIPPED_CHECKS_MAX`]. That bounds the collector's share of the CPU.
 const ROWS_PER_SKIPPED_CHECK: u64 = 50_000;
 const SKIPPED_CHECKS_MAX: u64 = 29;
 /// Maximum number of history rows that one scan selects to delete or shrink, to bound its memory.
@@ -40,78 +45,161 @@ const EVICTION_ROUNDS_MAX: usize = 3;
 /// The size of a row apart from its record: IDs, names, times and encryption.
 const ROW_OVERHEAD_BYTES: u64 = 350;
 
-/// The state at the last successful sweep, which tells whether another sweep is needed.
-struct LastSweep {
-    settings: Settings,
-    /// The number of rows, or `None` if it changed during the sweep. In that case an equal count
-    /// later would not prove that nothing was added, so another sweep is needed.
-    rows: Option<u64>,
+/// A full history is trimmed to this many percent of its size limit. Otherwise each new record would
+/// need another sweep of all rows.
+const TRIMMED_PERCENT: u64 = 99;
+
+/// What a scan has found in the rows of one object, after its deletions.
+#[derive(Default)]
+struct Tally {
+    bytes: u64,
     /// The Unix time at which the next row expires.
     next_expiry: Option<i64>,
 }
 
-/// Sweeps the history when the retention settings change. Also sweeps, at a limited rate, when rows
-/// have been added or have expired.
+/// The state of the history after a successful sweep.
+pub(crate) struct Swept {
+    settings: Settings,
+    /// The applied index of the view that the sweep has read.
+    applied: u64,
+    /// The objects that have rows, by their hash.
+    objects: HashMap<String, Tally>,
+}
+
+impl Swept {
+    /// Returns the hashes of the objects whose rows have changed or expired since the sweep, or
+    /// `None` if too many have changed to tell.
+    fn due(&self, view: &ReadTx, now: i64) -> Option<BTreeSet<String>> {
+        let subject = Subject::Records(RecordTable::History);
+        let changed = view.ids_changed_since(subject, self.applied)?;
+        let changed = changed.iter().map(|id| hash_in(id));
+
+        let has_expired = |tally: &Tally| tally.next_expiry.is_some_and(|at| at <= now);
+        let expired = self.objects.iter().filter(|(_, tally)| has_expired(tally));
+        let hashes = changed.chain(expired.map(|(hash, _)| hash.as_str()));
+        // The cluster's horizon belongs to no object.
+        Some(
+            hashes
+                .filter(|hash| !hash.is_empty())
+                .map(str::to_owned)
+                .collect(),
+        )
+    }
+
+    /// Sweeps only the objects that are due. Returns `None` if that was not enough.
+    async fn continued(mut self, store: &Store, now: i64) -> Result<Option<Swept>, StoreError> {
+        let (applied, due) = store.view(|view| (view.applied(), self.due(view, now)));
+        let Some(due) = due else {
+            return Ok(None);
+        };
+        self.applied = applied;
+        if due.is_empty() {
+            return Ok(Some(self));
+        }
+
+        let settings = self.settings;
+        let due = Arc::new(due);
+        let scope = Scope::Objects(Arc::clone(&due));
+        let run =
+            move |view: &ReadTx| HistoryScan::run(view, &scope, settings, now, Cutoffs::default());
+        let scan = read(store, run).await?;
+        let is_complete = scan.edits.len() < EDITS_MAX;
+        apply(store, scan.edits, scan.horizons).await?;
+
+        for hash in due.iter() {
+            self.objects.remove(hash);
+        }
+        self.objects.extend(scan.objects);
+        let bytes: u64 = self.objects.values().map(|tally| tally.bytes).sum();
+        Ok((is_complete && bytes <= settings.bytes).then_some(self))
+    }
+}
+
+/// Sweeps the history at a limited rate, and at once when the retention settings change.
 pub(crate) async fn sweep_periodically(store: Store) {
-    let mut last_sweep: Option<LastSweep> = None;
+    let mut swept: Option<Swept> = None;
+    let mut last_settings = None;
     let mut checks_to_skip: u64 = 0;
-    let row_count = || store.view(ReadTx::record_count);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
 
         let settings = Settings::of(store.view(default_cluster).ok().flatten().as_deref());
-        let rows = row_count();
         let now = time::now().seconds;
-        let is_due = last_sweep.as_ref().is_none_or(|last| {
-            let has_work = last.rows != Some(rows) || last.next_expiry.is_some_and(|at| at <= now);
-            settings != last.settings || (has_work && checks_to_skip == 0)
-        });
-        if !is_due {
-            checks_to_skip = checks_to_skip.saturating_sub(1);
+        if last_settings.replace(settings) != Some(settings) {
+            swept = None;
+        } else if checks_to_skip > 0 {
+            checks_to_skip -= 1;
             continue;
         }
 
-        match sweep(&store, settings, now).await {
-            Ok(next_expiry) => {
-                last_sweep = Some(LastSweep {
-                    settings,
-                    rows: (row_count() == rows).then_some(rows),
-                    next_expiry,
-                })
+        let result = async {
+            if let Some(last) = swept.take()
+                && let Some(next) = last.continued(&store, now).await?
+            {
+                return Ok(next);
             }
+            let rows = store.view(ReadTx::record_count);
+            checks_to_skip = SKIPPED_CHECKS_MAX.min(rows / ROWS_PER_SKIPPED_CHECK);
+            sweep(&store, settings, now).await
+        };
+        match result.await {
+            Ok(next) => swept = Some(next),
             Err(error) => tracing::warn!(%error, "cannot delete expired history"),
         }
-        checks_to_skip = SKIPPED_CHECKS_MAX.min(row_count() / ROWS_PER_SKIPPED_CHECK);
     }
 }
 
-/// Deletes the history that exceeds the retention `settings` at the Unix time `now`. Returns when
-/// the next row expires.
+/// Reads the whole history, and deletes what exceeds the retention `settings` at the Unix time
+/// `now`.
 pub(crate) async fn sweep(
     store: &Store,
     settings: Settings,
     now: i64,
-) -> Result<Option<i64>, StoreError> {
+) -> Result<Swept, StoreError> {
+    let trimmed_bytes = settings.bytes - settings.bytes / 100 * (100 - TRIMMED_PERCENT);
     let mut cutoffs = Cutoffs::default();
     let mut rounds = 0;
     loop {
+        let applied = store.applied();
         let scan = read(store, move |view| {
-            HistoryScan::run(view, settings, now, cutoffs)
+            HistoryScan::run(view, &Scope::All, settings, now, cutoffs)
         })
         .await?;
         let is_complete = scan.edits.len() < EDITS_MAX;
         apply(store, scan.edits, scan.horizons).await?;
 
         // A scan measures the sizes, so only the next scan can delete what exceeds the limit.
-        if let Some(raised) = scan.usage.cutoffs(settings.bytes, &scan.cutoffs)
+        if scan.usage.bytes() > settings.bytes
+            && let Some(raised) = scan.usage.cutoffs(trimmed_bytes, &scan.cutoffs)
             && rounds < EVICTION_ROUNDS_MAX
         {
             rounds += 1;
             cutoffs = raised;
         } else if is_complete {
-            return Ok(scan.next_expiry);
+            return Ok(Swept {
+                settings,
+                applied,
+                objects: scan.objects,
+            });
         } else {
             cutoffs = scan.cutoffs;
+        }
+    }
+}
+
+/// The rows that a scan reads.
+enum Scope {
+    All,
+    /// The rows of the objects with these hashes.
+    Objects(Arc<BTreeSet<String>>),
+}
+
+impl Scope {
+    fn queries(&self, part: Part) -> Vec<Query<HistoryRecord>> {
+        let of_object = |hash: &String| Query::history(part.prefix() + hash);
+        match self {
+            Scope::All => vec![part.query()],
+            Scope::Objects(hashes) => hashes.iter().map(of_object).collect(),
         }
     }
 }
@@ -150,7 +238,7 @@ struct ObjectScan {
     cut_by: Option<Limit>,
 }
 
-/// One scan of the whole history, which collects the rows to delete or shrink.
+/// One scan of the history, which collects the rows to delete or shrink.
 struct HistoryScan {
     settings: Settings,
     now: i64,
@@ -161,13 +249,17 @@ struct HistoryScan {
     horizons: BTreeMap<String, HistoryRecord>,
     /// The size of the history that remains after the deletions.
     usage: Usage,
-    next_expiry: Option<i64>,
+    /// The objects that have been visited, by their hash.
+    objects: HashMap<String, Tally>,
+    /// The Unix time at which the row that is being visited expires, if it does.
+    row_expiry: Option<i64>,
 }
 
 impl HistoryScan {
     /// Scans the history for the rows to delete or shrink under the limits on age, count and size.
     fn run(
         view: &ReadTx,
+        scope: &Scope,
         settings: Settings,
         now: i64,
         cutoffs: Cutoffs,
@@ -179,15 +271,19 @@ impl HistoryScan {
             edits: VecDeque::new(),
             horizons: BTreeMap::new(),
             usage: Usage::new(view.applied()),
-            next_expiry: None,
+            objects: HashMap::new(),
+            row_expiry: None,
         };
 
         let mut object = ObjectScan::default();
         // Rows are deleted in the reverse of this scan order. Secret data thus goes before the
         // records that a purge needs to find it, and an expired compaction marker before its ID is
         // reused.
-        for part in [Part::Changes, Part::Data, Part::StackHorizons] {
-            view.try_each_record(part.query(), |row| {
+        let parts = [Part::Changes, Part::Data, Part::StackHorizons];
+        for query in parts.into_iter().flat_map(|part| scope.queries(part)) {
+            view.try_each_record(query, |row| {
+                let hash = hash_in(&row.id).to_owned();
+                let bytes_before = scan.usage.bytes();
                 match Row::new(&row.id, row.record) {
                     Some(Row::Change(verb, record)) => {
                         scan.visit_change(view, &mut object, row.id, verb, record)?
@@ -196,6 +292,11 @@ impl HistoryScan {
                     Some(Row::Horizon(record)) => scan.visit_horizon(view, row.id, &record)?,
                     None => {}
                 }
+
+                let tally = scan.objects.entry(hash).or_default();
+                tally.bytes += scan.usage.bytes() - bytes_before;
+                let expiries = tally.next_expiry.into_iter().chain(scan.row_expiry.take());
+                tally.next_expiry = expiries.min();
                 Ok(ControlFlow::Continue(()))
             })?;
         }
@@ -330,7 +431,7 @@ impl HistoryScan {
         let written = record.time.unwrap_or_default().seconds;
         let expiry = written.saturating_add_unsigned(retention.as_secs());
         if expiry > self.now {
-            self.next_expiry = Some(self.next_expiry.map_or(expiry, |next| next.min(expiry)));
+            self.row_expiry = Some(expiry);
         }
         expiry <= self.now
     }

@@ -21,6 +21,7 @@ pub mod query;
 mod record;
 pub(crate) mod row;
 mod settings;
+mod timeline;
 
 use crate::api::admin::HistoryRecord;
 use crate::api::naming::{STACK_LABEL, lower};

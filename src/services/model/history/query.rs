@@ -5,9 +5,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use prost::Message as _;
+use prost_types::Timestamp;
 
 use super::record::{describe, is_current};
 use super::row::{HORIZON_ID, Part, Verb};
+use super::timeline::Timeline;
 use super::{PURGES, id_prefix, references, stack_horizon_id, stack_of};
 use crate::api::admin::*;
 use crate::api::change::rescale;
@@ -16,7 +18,7 @@ use crate::api::time::{self, elapsed_secs, timestamp_nanos};
 use crate::api::types::{Config, Network, Secret, Service};
 use crate::services::model::registries::adopt_credential;
 use crate::storage::{
-    AnyObject, By, Query, ReadTx, Source as _, StoreError, StoreObject, Stored, Table,
+    AnyObject, By, Derived as _, Query, ReadTx, Source as _, StoreError, StoreObject, Table,
 };
 
 const KINDS: [&str; 9] = [
@@ -115,9 +117,14 @@ pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>,
 
 /// Returns whether a change was made at or before `point`.
 fn is_at_or_before(record: &HistoryRecord, point: &HistoryPoint) -> bool {
+    !is_after(record.index, record.time.unwrap_or_default(), point)
+}
+
+/// Returns whether a change with this raft index and time was made after `point`.
+fn is_after(index: u64, time: Timestamp, point: &HistoryPoint) -> bool {
     match &point.time {
-        Some(time) => timestamp_nanos(&record.time.unwrap_or_default()) <= timestamp_nanos(time),
-        None => record.index <= point.index,
+        Some(at) => timestamp_nanos(&time) > timestamp_nanos(at),
+        None => index > point.index,
     }
 }
 
@@ -135,7 +142,7 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
         return Err(Unanswerable(format!("limit must be from 1 to {LIMIT_MAX}")));
     }
 
-    // Rows are not stored in time order, so keep the newest `limit` matches during the scan.
+    // Keep the newest `limit` matches. The changes of one transaction sort by kind and name.
     let limit = request.limit as usize;
     let mut newest = BTreeMap::new();
     let mut add = |record: HistoryRecord| {
@@ -153,7 +160,13 @@ pub fn list(view: &ReadTx, request: &ListHistoryRequest) -> Result<Vec<HistoryRe
     };
 
     if request.object.is_empty() {
-        view.each_record(Part::Changes.query(), |row| add(row.record))?;
+        let is_wanted = |index, time| request.since.is_none_or(|at| is_after(index, time, &at));
+        let find = |timeline: &mut Timeline| timeline.newest(&request.stack, limit, is_wanted);
+        for id in Timeline::read(view, find)? {
+            if let Some(record) = view.get_record::<HistoryRecord>(&id)? {
+                add(record);
+            }
+        }
     } else {
         let (kinds, name) = parse(&request.object);
         for kind in kinds.iter().chain([&PURGES]) {
@@ -525,16 +538,18 @@ pub(crate) fn stack_objects<T: StoreObject>(
 }
 
 /// Returns the records of each object that has ever belonged to a stack. Cluster volumes are left
-/// out. Reads the whole history.
+/// out.
 fn stack_histories(view: &ReadTx, stack: &str) -> Result<Vec<Vec<HistoryRecord>>, StoreError> {
     let mut objects = BTreeSet::new();
-    view.each_record(Part::Changes.query(), |Stored { record, .. }| {
+    let find = |timeline: &mut Timeline| timeline.newest(stack, usize::MAX, |_, _| true);
+    for id in Timeline::read(view, find)? {
+        let record = view.record_or_default::<HistoryRecord>(&id)?;
         // A cluster volume outlives its stack, and its data cannot be restored.
         let is_volume = record.kind == Table::Volume.name();
         if record.stack == stack && !is_volume && Verb::of(&record) != Verb::Purge {
             objects.insert((record.kind, lower(&record.name)));
         }
-    })?;
+    }
 
     objects
         .into_iter()
