@@ -340,7 +340,6 @@ pub struct Names {
     nodes: HashMap<String, String>,
     /// Nodes that are down, with the time of the last change of their record.
     down_since: HashMap<String, prost_types::Timestamp>,
-    services: HashMap<String, String>,
 }
 
 impl Names {
@@ -351,7 +350,6 @@ impl Names {
         }
 
         let nodes = nodes(context).await?;
-        let services = services(context).await?;
         let down = nodes.iter().filter(|node| is_down(node));
         Ok(Names {
             down_since: down
@@ -361,10 +359,6 @@ impl Names {
                 .iter()
                 .filter_map(|node| Some((pair::swarmd_id(node)?.to_owned(), node_name(node))))
                 .chain(nodes.iter().map(|node| (node.id.clone(), node_name(node))))
-                .collect(),
-            services: services
-                .iter()
-                .map(|service| (service.id.clone(), service_name(service).to_string()))
                 .collect(),
         })
     }
@@ -376,10 +370,6 @@ impl Names {
     /// Returns the time of a down node's last update, which approximates when it went down.
     pub fn down_since(&self, node_id: &str) -> Option<&prost_types::Timestamp> {
         self.down_since.get(node_id)
-    }
-
-    pub fn service(&self, id: &str) -> String {
-        self.services.get(id).map_or(id, String::as_str).to_owned()
     }
 }
 

@@ -246,7 +246,11 @@ pub async fn list(
     let mut sorted = Vec::new();
     while let Some(tasks) = pages.try_next().await? {
         for task in &tasks {
-            sorted.push((row(&names, task, &args), Reverse(slot_order_key(task))));
+            let mut row = row(&names, task, &args);
+            if context.no_resolve {
+                row.service.clone_from(&task.service_id);
+            }
+            sorted.push((row, Reverse(slot_order_key(task))));
         }
     }
 
@@ -275,7 +279,7 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
     TaskRow {
         id: task.id.clone(),
         name: short_task_name(task),
-        service: names.service(&task.service_id),
+        service: task.service_annotations().name.clone(),
         slot: task.slot,
         desired_state: task.desired_state().as_str_name().to_string(),
         state: status.state().as_str_name().to_string(),
