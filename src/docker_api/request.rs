@@ -16,6 +16,10 @@ use crate::api::types::Version;
 
 /// Large enough for the largest config (1000 KiB) in base64.
 const MAX_BODY_BYTES: usize = 4 << 20;
+/// Limits on the structure of a body. The largest service that can be stored, with about 36,000
+/// ports, is within them.
+const BODY_CONTAINERS_MAX: usize = 65_536;
+const BODY_VALUES_MAX: usize = 262_144;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An Engine API version: major, minor.
@@ -84,9 +88,12 @@ pub(crate) async fn read_bytes(body: Body, bytes_max: usize) -> Result<Bytes> {
 
 /// Fails if untrusted JSON has so many values that it would take over about 10 MB once parsed.
 pub(crate) fn check_json_size(json: &[u8]) -> Result<()> {
-    const CONTAINERS_MAX: usize = 8192;
-    const VALUES_MAX: usize = 32_768;
+    check_json_counts(json, 8192, 32_768)
+}
 
+/// Fails if JSON has more than `containers_max` arrays and objects, or more than `values_max` values.
+/// Two bytes of input can take hundreds once they are parsed.
+fn check_json_counts(json: &[u8], containers_max: usize, values_max: usize) -> Result<()> {
     let mut containers = 0;
     let mut values = 1;
     let mut is_in_string = false;
@@ -101,10 +108,10 @@ pub(crate) fn check_json_size(json: &[u8]) -> Result<()> {
         }
     }
 
-    if containers > CONTAINERS_MAX || values > VALUES_MAX {
+    if containers > containers_max || values > values_max {
         return Err(Error::invalid(format!(
             "the JSON has {values} values in {containers} arrays and objects: the limits are \
-             {VALUES_MAX} and {CONTAINERS_MAX}"
+             {values_max} and {containers_max}"
         )));
     }
     Ok(())
@@ -202,6 +209,7 @@ impl Call {
                 "unsupported Content-Type header ({content_type}): must be 'application/json'"
             )));
         }
+        check_json_counts(&self.body, BODY_CONTAINERS_MAX, BODY_VALUES_MAX)?;
         serde_json::from_slice(&self.body)
             .map_err(|error| Error::invalid(format!("invalid JSON: {error}")))
     }
@@ -215,4 +223,23 @@ pub(crate) fn parse_unix_time(text: &str) -> Option<Timestamp> {
         seconds: seconds.parse().ok()?,
         nanos: nanos.try_into().ok()?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testutil::allocator::thread_allocated_bytes;
+
+    #[tokio::test]
+    async fn body_of_empty_objects_is_refused_before_it_is_parsed() {
+        let mounts = vec!["{}"; 1_300_000].join(",");
+        let request = Request::builder().header("content-type", "application/json");
+        let request = request.body(Body::from(format!(r#"{{"Mounts":[{mounts}]}}"#)));
+        let call = Call::read(request.unwrap()).await.unwrap();
+
+        let before = thread_allocated_bytes();
+        let error = call.json().unwrap_err();
+        assert!(thread_allocated_bytes() - before < 4096);
+        assert!(format!("{error:?}").contains("the limits are 262144 and 65536"));
+    }
 }
