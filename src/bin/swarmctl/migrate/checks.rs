@@ -451,6 +451,9 @@ fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &In
     );
 }
 
+/// Number of revocations that the cluster object can hold.
+pub(super) const LISTED_REVOCATIONS_MAX: usize = 10_000;
+
 /// Checks that an Engine leader would refuse the revoked certificates.
 fn check_revocations(findings: &mut Findings, inventory: &Inventory) {
     // Only a `swarmd` leader can list removed nodes. An Engine usually leads when an interrupted
@@ -463,7 +466,12 @@ fn check_revocations(findings: &mut Findings, inventory: &Inventory) {
         "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
     );
 
-    let removed = inventory.removed_nodes.iter().flatten();
+    // The leader copies revocations into the cluster object when it promotes the Engines, so only
+    // an excess is at risk.
+    let removed = inventory.removed_nodes.iter();
+    let removed = removed
+        .filter(|ids| ids.len() > LISTED_REVOCATIONS_MAX)
+        .flatten();
     let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
         Severity::Risk,

@@ -346,12 +346,17 @@ fn port_and_quorum_margin_are_checked_before_any_swarmd_joins() {
 #[test]
 fn revert_finds_revocations_that_engines_would_ignore() {
     let mut inventory = Inventory {
-        removed_nodes: Some(vec!["listed".into(), "unlisted".into()]),
+        removed_nodes: Some(vec!["unlisted".into()]),
         ..Default::default()
     };
-    // Engines know only the revocations in the cluster object.
-    let blacklist = &mut inventory.cluster.blacklisted_certificates;
-    blacklist.insert("listed".into(), BlacklistedCertificate::default());
+    // Engines know only the revocations in the cluster object, which the revert fills up.
+    assert!(finding_summaries(ToEngines, &mixed_group(), &inventory).is_empty());
+
+    for id in (0..super::checks::LISTED_REVOCATIONS_MAX).map(|number| number.to_string()) {
+        let blacklist = &mut inventory.cluster.blacklisted_certificates;
+        blacklist.insert(id.clone(), BlacklistedCertificate::default());
+        inventory.removed_nodes.get_or_insert_default().push(id);
+    }
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         ["Risk: Engines would accept the certificates of removed nodes: unlisted"]

@@ -246,10 +246,6 @@ impl Ledger {
         self.ingress_id.as_deref()
     }
 
-    pub(crate) fn networks(&self) -> impl Iterator<Item = &Shared<Network>> {
-        self.networks.values().map(Ipam::network)
-    }
-
     /// Forgets the removed networks that have no address in use and whose [`REUSE_DELAY`] is over.
     /// Returns the other removed networks, whose subnets should not be reused yet.
     pub(crate) fn prune_retired(&mut self, now: Instant) -> impl Iterator<Item = &Shared<Network>> {

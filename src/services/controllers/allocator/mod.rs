@@ -22,6 +22,7 @@ mod planner;
 mod pool;
 mod ports;
 mod queue;
+mod ranges;
 mod removal;
 mod state;
 #[cfg(test)]

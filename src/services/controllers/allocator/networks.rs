@@ -1,12 +1,14 @@
 //! Allocation of subnets, gateways and VXLAN IDs to networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::iter;
 use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net};
 
 use super::error::AllocError;
 use super::ipam::{Subnet, bounds};
+use super::ranges::{Ranges, lowest_free_block};
 use crate::api::network::{
     self, IPAM_DRIVER, NODE_LOCAL_DRIVERS, NetworkConfig, OVERLAY_DRIVER, VXLAN_IDS_OPTION,
 };
@@ -14,7 +16,7 @@ use crate::api::types::ipam_config::AddressFamily;
 use crate::api::types::{Cluster, Driver, IpamConfig, IpamOptions, Network};
 
 /// VXLAN IDs that are chosen automatically. Windows nodes do not support lower ones.
-const AUTOMATIC_VXLAN_IDS: RangeInclusive<u32> = 4096..=(1 << 24) - 1;
+const AUTOMATIC_VXLAN_IDS: RangeInclusive<u128> = 4096..=(1 << 24) - 1;
 
 /// Validates the subnet, range, gateway and reserved addresses of a new network.
 pub(crate) fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
@@ -41,36 +43,98 @@ struct Block {
     owner: String,
 }
 
-/// The subnets and VXLAN IDs of a set of networks.
+/// The subnets and VXLAN IDs of a set of networks. No operation visits all networks.
 #[derive(Debug, Default)]
 struct Usage {
-    blocks: Vec<Block>,
-    /// Network name by VXLAN ID.
-    vxlan_ids: BTreeMap<u32, String>,
+    /// The subnets and VXLAN IDs of each network, by network ID.
+    networks: HashMap<String, (Vec<IpNet>, Vec<u32>)>,
+    /// The blocks in each subnet, with the IDs of their networks.
+    blocks: BTreeMap<IpNet, Vec<(String, Block)>>,
+    /// The names of the networks that have each VXLAN ID, by network ID.
+    vxlan_owners: BTreeMap<u32, BTreeMap<String, String>>,
+    /// The IPv4 addresses that `blocks` cover.
+    addresses: Ranges,
+    /// The keys of `vxlan_owners`.
+    vxlan_ids: Ranges,
 }
 
 impl Usage {
+    /// Adds a network, or replaces the one with its ID.
     fn insert(&mut self, network: &Network) {
+        self.remove(&network.id);
         let owner = network::name(network);
+
+        let mut subnets = Vec::new();
         for config in ipam_configs(network) {
             if let Ok(subnet) = config.subnet.parse::<IpNet>()
                 && !subnet.addr().is_unspecified()
             {
-                self.blocks.push(Block {
+                let block = Block {
                     subnet: subnet.trunc(),
                     range: config.range.parse().unwrap_or(subnet),
                     owner: owner.to_owned(),
-                });
+                };
+                subnets.push(block.subnet);
+                let blocks = self.blocks.entry(block.subnet).or_default();
+                blocks.push((network.id.clone(), block));
+            }
+        }
+        for range in ipv4_ranges(subnets.iter().copied()) {
+            self.addresses.insert(range);
+        }
+
+        let ids = vxlan_ids(network).unwrap_or_default();
+        for &id in &ids {
+            let owners = self.vxlan_owners.entry(id).or_default();
+            owners.insert(network.id.clone(), owner.to_owned());
+            self.vxlan_ids.insert(id.into()..=id.into());
+        }
+        self.networks.insert(network.id.clone(), (subnets, ids));
+    }
+
+    fn remove(&mut self, network_id: &str) {
+        let (subnets, ids) = self.networks.remove(network_id).unwrap_or_default();
+        for subnet in subnets {
+            let mut blocks = self.blocks.remove(&subnet).unwrap_or_default();
+            blocks.retain(|(id, _)| id != network_id);
+            if !blocks.is_empty() {
+                self.blocks.insert(subnet, blocks);
+            } else if subnet.addr().is_ipv4() {
+                // Docker's manager may have stored other networks that overlap this one.
+                let others = self.overlapping(subnet).map(|block| bounds(block.subnet));
+                let still_used = Vec::from_iter(others);
+                self.addresses.remove(bounds(subnet));
+                for range in still_used {
+                    self.addresses.insert(range);
+                }
             }
         }
 
-        let ids = vxlan_ids(network).unwrap_or_default().into_iter();
-        self.vxlan_ids.extend(ids.map(|id| (id, owner.to_owned())));
+        for id in ids {
+            if let Some(owners) = self.vxlan_owners.get_mut(&id)
+                && owners.remove(network_id).is_some()
+                && owners.is_empty()
+            {
+                self.vxlan_owners.remove(&id);
+                self.vxlan_ids.remove(id.into()..=id.into());
+            }
+        }
+    }
+
+    /// Iterates over the blocks whose subnet contains `subnet` or lies within it.
+    fn overlapping(&self, subnet: IpNet) -> impl Iterator<Item = &Block> {
+        let subnet = subnet.trunc();
+        let wider = iter::successors(subnet.supernet(), IpNet::supernet);
+        let wider = wider.filter_map(|supernet| self.blocks.get(&supernet));
+        let from = self.blocks.range(subnet..);
+        let within =
+            from.map_while(move |(other, blocks)| subnet.contains(other).then_some(blocks));
+        wider.chain(within).flatten().map(|(_, block)| block)
     }
 }
 
 /// The cluster-wide space of subnets and VXLAN IDs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct AddressSpace {
     config: NetworkConfig,
     taken: Usage,
@@ -80,13 +144,13 @@ pub(crate) struct AddressSpace {
     /// The subnets of the managers' hosts. An Engine rejects an overlay that overlaps a local
     /// network, and containers could not reach a LAN that it overlaps.
     pub(super) host_subnets: Vec<IpNet>,
-    /// ID of the ingress network.
-    ingress: Option<String>,
+    /// The IDs of the ingress networks. There is normally one.
+    ingress_ids: BTreeSet<String>,
 }
 
 impl AddressSpace {
-    /// Creates an allocator of subnets from the cluster's address pools, with nothing taken yet.
-    pub(crate) fn new(cluster: Option<&Cluster>) -> AddressSpace {
+    /// Makes automatic subnets come from the cluster's address pools.
+    pub(crate) fn set_pools(&mut self, cluster: Option<&Cluster>) {
         let pools = cluster
             .iter()
             .flat_map(|cluster| &cluster.default_address_pool);
@@ -99,35 +163,42 @@ impl AddressSpace {
             _ => 0,
         };
 
-        AddressSpace {
-            config: NetworkConfig {
-                subnet_size,
-                default_address_pool: pools,
-                ..NetworkConfig::default()
-            },
-            taken: Usage::default(),
-            avoided: Usage::default(),
-            host_subnets: Vec::new(),
-            ingress: None,
-        }
+        self.config = NetworkConfig {
+            subnet_size,
+            default_address_pool: pools,
+            ..NetworkConfig::default()
+        };
     }
 
-    /// Marks the subnets and VXLAN IDs that a network has, or requests in its spec, as taken.
+    /// Marks the subnets and VXLAN IDs that a network has, or requests in its spec, as taken. They
+    /// replace those of an earlier version of the network.
     pub(crate) fn insert(&mut self, network: &Network) {
         self.taken.insert(network);
         if network::is_ingress(network) {
-            self.ingress = Some(network.id.clone());
+            self.ingress_ids.insert(network.id.clone());
         }
     }
 
-    /// Makes automatic allocation skip a network's VXLAN IDs and, if possible, its subnets.
-    pub(super) fn exclude_from_allocation(&mut self, network: &Network) {
-        self.avoided.insert(network);
+    /// Frees the subnets and VXLAN IDs of a network.
+    pub(crate) fn remove(&mut self, network_id: &str) {
+        self.taken.remove(network_id);
+        self.ingress_ids.remove(network_id);
+    }
+
+    pub(crate) fn ingress_ids(&self) -> &BTreeSet<String> {
+        &self.ingress_ids
+    }
+
+    /// Makes automatic allocation skip the VXLAN IDs and, if possible, the subnets of exactly these
+    /// networks.
+    pub(super) fn avoid<'a>(&mut self, networks: impl Iterator<Item = &'a Network>) {
+        self.avoided = Usage::default();
+        networks.for_each(|network| self.avoided.insert(network));
     }
 
     /// Returns the network with its subnets and VXLAN IDs chosen, without marking them as taken.
     pub(crate) fn allocate(&self, network: &Network) -> Result<Network, AllocError> {
-        if let Some(existing) = &self.ingress
+        if let Some(existing) = self.ingress_ids.last()
             && network::is_ingress(network)
         {
             return Err(AllocError::DuplicateIngress(existing.clone()));
@@ -190,7 +261,10 @@ impl AddressSpace {
                 range: subnet.range(),
                 owner: network::name(network).to_owned(),
             };
-            check_overlap(&block, self.taken.blocks.iter().chain(&own_blocks))?;
+            check_overlap(
+                &block,
+                self.taken.overlapping(block.subnet).chain(&own_blocks),
+            )?;
 
             config.subnet = block.subnet.to_string();
             if config.gateway.is_empty() {
@@ -220,12 +294,10 @@ impl AddressSpace {
     /// network being allocated.
     fn choose_subnet(&self, prefix_len: u32, own_blocks: &[Block]) -> Result<Ipv4Net, AllocError> {
         let pools = self.config.pools();
-        let choose = |avoided: &[Block], host_subnets: &[IpNet]| {
-            let blocks = self.taken.blocks.iter().chain(own_blocks).chain(avoided);
-            let mut used: Vec<IpNet> = blocks.map(|block| block.subnet).collect();
-            used.extend(host_subnets);
-            used.retain(|subnet| subnet.addr().is_ipv4());
-            used.sort_unstable();
+        let choose = |avoided: &Ranges, host_subnets: &[IpNet]| {
+            let own_subnets = own_blocks.iter().map(|block| block.subnet);
+            let others = Ranges::from_iter(ipv4_ranges(own_subnets.chain(host_subnets.to_vec())));
+            let used = [&self.taken.addresses, avoided, &others];
             pools
                 .iter()
                 .find_map(|pool| lowest_free(*pool, prefix_len, &used))
@@ -236,15 +308,15 @@ impl AddressSpace {
         // still be avoided.
         let mut host_subnets = self.host_subnets.clone();
         while let Some(widest) = host_subnets.iter().map(IpNet::prefix_len).min() {
-            if let Some(subnet) = choose(&self.avoided.blocks, &host_subnets) {
+            if let Some(subnet) = choose(&self.avoided.addresses, &host_subnets) {
                 return Ok(subnet);
             }
             host_subnets.retain(|subnet| subnet.prefix_len() > widest);
         }
 
         // As a last resort, also use the subnets of recently removed or unallocated networks.
-        choose(&self.avoided.blocks, &[])
-            .or_else(|| choose(&[], &[]))
+        choose(&self.avoided.addresses, &[])
+            .or_else(|| choose(&Ranges::default(), &[]))
             .ok_or_else(|| AllocError::SubnetsExhausted {
                 prefix_len,
                 pools: comma_separated(pools),
@@ -270,7 +342,10 @@ impl AddressSpace {
             let repeated_by = requested[..index]
                 .contains(&id)
                 .then(|| network::name(network));
-            let taken_by = self.taken.vxlan_ids.get(&id).map(String::as_str);
+            let owners = self.taken.vxlan_owners.get(&id);
+            let taken_by = owners
+                .and_then(|owners| owners.values().next())
+                .map(String::as_str);
             if let Some(owner) = taken_by.or(repeated_by) {
                 return Err(AllocError::VxlanIdInUse {
                     id,
@@ -279,14 +354,17 @@ impl AddressSpace {
             }
         }
 
-        let free = AUTOMATIC_VXLAN_IDS.filter(|id| {
-            !self.taken.vxlan_ids.contains_key(id)
-                && !self.avoided.vxlan_ids.contains_key(id)
-                && !requested.contains(id)
-        });
-        Ok(comma_separated(
-            requested.iter().copied().chain(free).take(count),
-        ))
+        let mut ids: Vec<u128> = requested.into_iter().map(u128::from).collect();
+        let mut own: Ranges = ids.iter().map(|&id| id..=id).collect();
+        while ids.len() < count {
+            let used = [&self.taken.vxlan_ids, &self.avoided.vxlan_ids, &own];
+            let Some(id) = lowest_free_block(AUTOMATIC_VXLAN_IDS, 1, &used) else {
+                break;
+            };
+            own.insert(id..=id);
+            ids.push(id);
+        }
+        Ok(comma_separated(ids))
     }
 }
 
@@ -309,21 +387,16 @@ fn check_overlap<'a>(
     Ok(())
 }
 
-/// Returns the lowest subnet of `pool` with the given prefix length that overlaps none of `used`,
-/// which must be sorted.
-fn lowest_free(pool: Ipv4Net, prefix_len: u32, used: &[IpNet]) -> Option<Ipv4Net> {
+/// Returns the lowest subnet of `pool` with the given prefix length that overlaps none of `used`.
+fn lowest_free(pool: Ipv4Net, prefix_len: u32, used: &[&Ranges]) -> Option<Ipv4Net> {
     let size = 1_u128 << 32_u32.checked_sub(prefix_len)?;
-    let mut start = u128::from(pool.network().to_bits());
-    for used in used.iter().copied().map(bounds) {
-        if *used.start() >= start + size {
-            break;
-        }
-        start = start.max((used.end() + 1).next_multiple_of(size));
-    }
+    let start = u32::try_from(lowest_free_block(bounds(pool.into()), size, used)?).ok()?;
+    Ipv4Net::new(start.into(), prefix_len.try_into().ok()?).ok()
+}
 
-    let start = u32::try_from(start).ok()?;
-    let subnet = Ipv4Net::new(start.into(), prefix_len.try_into().ok()?).ok()?;
-    pool.contains(&subnet).then_some(subnet)
+/// Iterates over the addresses of the IPv4 subnets among `subnets`.
+fn ipv4_ranges(subnets: impl Iterator<Item = IpNet>) -> impl Iterator<Item = RangeInclusive<u128>> {
+    subnets.filter(|subnet| subnet.addr().is_ipv4()).map(bounds)
 }
 
 /// Returns the allocated subnets, or else the requested ones. Node-local networks have none.
@@ -344,7 +417,7 @@ fn driver_options(network: &Network) -> Option<&BTreeMap<String, String>> {
 fn vxlan_ids(network: &Network) -> Result<Vec<u32>, AllocError> {
     let list = driver_options(network).and_then(|options| options.get(VXLAN_IDS_OPTION));
     let parse = |text: &str| match text.parse::<u32>() {
-        Ok(id) if id <= *AUTOMATIC_VXLAN_IDS.end() => Ok(id),
+        Ok(id) if u128::from(id) <= *AUTOMATIC_VXLAN_IDS.end() => Ok(id),
         _ => Err(AllocError::InvalidSpec(format!(
             "invalid vxlan id value {text:?} passed"
         ))),
@@ -395,8 +468,39 @@ mod tests {
             ("0.0.0.0/1 10.0.0.0/8 10.0.0.0/20", "10.0.16.0/24"),
             ("10.0.0.0/8", "10.0.0.0/24"),
         ] {
-            let mut space = AddressSpace::new(None);
-            space.host_subnets = routes.split(' ').map(|it| it.parse().unwrap()).collect();
+            let space = AddressSpace {
+                host_subnets: routes.split(' ').map(|it| it.parse().unwrap()).collect(),
+                ..AddressSpace::default()
+            };
+            assert_eq!(space.choose_subnet(24, &[]).unwrap().to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn removal_frees_only_what_no_other_network_has() {
+        let network = |id: &str, subnet: &str| Network {
+            id: id.to_owned(),
+            ipam: Some(IpamOptions {
+                driver: None,
+                configs: vec![IpamConfig {
+                    subnet: subnet.to_owned(),
+                    ..IpamConfig::default()
+                }],
+            }),
+            ..Network::default()
+        };
+        let mut space = AddressSpace::default();
+        space.insert(&network("wide", "10.0.0.0/22"));
+        space.insert(&network("first", "10.0.0.0/24"));
+        space.insert(&network("twin", "10.0.0.0/24"));
+
+        for (removed, expected) in [
+            ("none", "10.0.4.0/24"),
+            ("wide", "10.0.1.0/24"),
+            ("first", "10.0.1.0/24"),
+            ("twin", "10.0.0.0/24"),
+        ] {
+            space.remove(removed);
             assert_eq!(space.choose_subnet(24, &[]).unwrap().to_string(), expected);
         }
     }
@@ -406,14 +510,14 @@ mod tests {
         fn lowest_free_matches_exhaustive_search(
             pool in subnet(),
             prefix_len in 23..31_u8,
-            mut used in prop::collection::vec(subnet().prop_map(IpNet::V4), 0..8),
+            used in prop::collection::vec(subnet().prop_map(IpNet::V4), 0..8),
         ) {
-            used.sort();
+            let ranges = Ranges::from_iter(ipv4_ranges(used.iter().copied()));
             let expected = pool.subnets(prefix_len).into_iter().flatten().find(|candidate| {
                 let candidate = IpNet::V4(*candidate);
                 !used.iter().any(|used| used.contains(&candidate) || candidate.contains(used))
             });
-            prop_assert_eq!(lowest_free(pool, prefix_len.into(), &used), expected);
+            prop_assert_eq!(lowest_free(pool, prefix_len.into(), &[&ranges]), expected);
         }
     }
 }

@@ -68,8 +68,9 @@ pub(super) struct State {
     /// nearly full networks, by the IDs of those networks.
     preferred_cache: HashMap<Vec<String>, Vec<String>>,
     queue: Queue,
-    /// The cluster object, for its address pools, which are fixed when the cluster is created.
-    cluster: Option<Arc<Cluster>>,
+    /// The subnets and VXLAN IDs of the allocated networks, in the cluster's address pools. Those
+    /// pools are fixed when the cluster is created.
+    space: AddressSpace,
     /// The subnets of the managers' hosts, which automatic subnets avoid.
     pub host_subnets: Vec<IpNet>,
     unallocated: BTreeMap<String, UnallocatedNetwork>,
@@ -102,10 +103,9 @@ impl State {
     }
 
     pub(crate) fn load_without_tasks(view: &ReadTx, now: Instant) -> Result<State, StoreError> {
-        let mut state = State {
-            cluster: view.find::<Cluster>(By::All)?.pop(),
-            ..State::default()
-        };
+        let mut state = State::default();
+        let cluster = view.find::<Cluster>(By::All)?.pop();
+        state.space.set_pools(cluster.as_deref());
 
         // Networks come first, because the other objects' addresses are recorded in their pools.
         view.each::<Network>(By::All, |network| state.restore(network, now))?;
@@ -172,13 +172,16 @@ impl State {
     pub(crate) fn plan(&mut self, now: Instant) -> Vec<Update> {
         self.wake_due(now);
 
-        let mut space = None;
+        let mut planned_networks = Vec::new();
         let mut updates = Vec::new();
         for _ in 0..PLAN_OBJECTS_MAX {
             updates.extend(match self.queue.pop() {
                 Some(Key::Network(id)) => {
-                    let space = space.get_or_insert_with(|| self.address_space(now));
-                    self.plan_network(id, space)
+                    if planned_networks.is_empty() {
+                        self.update_avoided_subnets(now);
+                    }
+                    planned_networks.push(id.clone());
+                    self.plan_network(id)
                 }
                 Some(key @ Key::Node(_)) if self.nodes_paused_until.is_some() => {
                     self.queue.park(key, Wait::NodePause);
@@ -201,6 +204,10 @@ impl State {
         // writes commit, so that a failed write needs no rollback.
         for claim in std::mem::take(&mut self.tentative_claims) {
             self.ledger.remove(&claim);
+        }
+        planned_networks.retain(|id| self.ledger.ipam(id).is_none());
+        for id in planned_networks {
+            self.space.remove(&id);
         }
         self.preferred_cache.clear();
 
@@ -330,6 +337,7 @@ impl State {
         match object {
             AnyObject::Network(network) if network::is_allocated(network) => {
                 self.ledger.insert_network(network);
+                self.space.insert(network);
                 self.on_network_allocated_or_removed(network);
             }
             AnyObject::Network(network) => {
@@ -379,6 +387,7 @@ impl State {
         match object {
             AnyObject::Network(network) => {
                 self.ledger.remove_network(id, now);
+                self.space.remove(id);
                 self.on_network_allocated_or_removed(network);
             }
             AnyObject::Node(_) => {
@@ -468,29 +477,20 @@ impl State {
         counts.filter(|(_, count)| *count > 0)
     }
 
-    /// Returns the subnets and VXLAN IDs that are taken or should be avoided.
-    fn address_space(&mut self, now: Instant) -> AddressSpace {
-        let mut space = AddressSpace::new(self.cluster.as_deref());
-        space.host_subnets.clone_from(&self.host_subnets);
-        for network in self.ledger.networks() {
-            space.insert(network);
-        }
-
-        for network in self.ledger.prune_retired(now) {
-            space.exclude_from_allocation(network);
-        }
-        for entry in self.unallocated.values() {
-            space.exclude_from_allocation(&entry.network);
-        }
-        space
+    /// Tells the address space which subnets and VXLAN IDs automatic allocation should avoid.
+    fn update_avoided_subnets(&mut self, now: Instant) {
+        self.space.host_subnets.clone_from(&self.host_subnets);
+        let retired = self.ledger.prune_retired(now).map(|network| &**network);
+        let unallocated = self.unallocated.values().map(|entry| &*entry.network);
+        self.space.avoid(retired.chain(unallocated));
     }
 
-    fn plan_network(&mut self, id: String, space: &mut AddressSpace) -> Option<Update> {
+    fn plan_network(&mut self, id: String) -> Option<Update> {
         let entry = self.unallocated.get_mut(&id)?;
-        match space.allocate(&entry.network) {
+        match self.space.allocate(&entry.network) {
             Ok(network) => {
                 entry.error = None;
-                space.insert(&network);
+                self.space.insert(&network);
                 Some(Update::Network(Box::new(network)))
             }
             Err(error) => {

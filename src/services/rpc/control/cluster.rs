@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use prost::Message as _;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
@@ -16,6 +17,7 @@ use super::list::{Emit, Scan};
 use super::lookup::load_root_ca;
 use super::node::removed::purge_expired_revocations;
 use super::validate::cluster::check_spec;
+use super::validate::size;
 use super::{
     ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch, present, required, set_version,
 };
@@ -97,6 +99,14 @@ impl ControlService {
     ) -> ControlResult<Arc<Cluster>> {
         // Read in a write transaction, which also sees proposed but unapplied changes.
         let (current, has_read_spec) = self.store.update(|tx| update.read_current(tx)).await?;
+
+        let [bytes, stored_bytes] = [&update.spec, current.spec()].map(ClusterSpec::encoded_len);
+        size::check(
+            "the cluster spec",
+            bytes,
+            stored_bytes,
+            size::SPEC_BYTES_MAX,
+        )?;
 
         // Fail early if the stored root is invalid.
         load_root_ca(&current)?;

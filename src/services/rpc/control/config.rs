@@ -6,7 +6,7 @@ use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::list::filter::NameFilters;
-use super::list::{Emit, Scan};
+use super::list::{Emit, Scan, stacks};
 use super::validate::labels;
 use super::{ControlService, METADATA_ROTATE, create_named, present, required, versions};
 use crate::api::types::*;
@@ -72,10 +72,9 @@ impl ControlService {
         request: RemoveConfigRequest,
     ) -> ControlResult<Response<RemoveConfigResponse>> {
         required(&request.config_id)?;
-        let candidates = self.rollback_candidates().await?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let config = versions::fetch::<Config>(&*tx, &request.config_id)?;
-            versions::remove(tx, config, candidates)
+            versions::remove(tx, config)
         };
         self.update(remove).await?;
         Ok(Response::new(RemoveConfigResponse {}))
@@ -95,7 +94,8 @@ impl Scan for ListConfigsRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
 
-        tx.try_each(names.union(), |config: Arc<Config>| {
+        let by = stacks::narrow::<Config>(tx, names.union(), &filters.labels)?;
+        tx.try_each(by, |config: Arc<Config>| {
             if versions::is_listed(&filters.labels, &config.spec().annotations().labels) {
                 let mut config = Arc::unwrap_or_clone(config);
                 if omit_data {

@@ -71,7 +71,7 @@ pub(crate) use list::Scan;
 pub(crate) use list::direct::DirectReader;
 pub(super) use node::check_engine_promotion;
 pub(crate) use node::gc::remove_stale_nodes;
-pub(crate) use node::removed::removed_node_predicate;
+pub(crate) use node::removed::{list_for_engines, removed_node_predicate};
 pub(super) use secret::without_data;
 
 /// Response metadata of reads: the raft log index that the response reflects.
@@ -236,14 +236,6 @@ impl ControlService {
             Ok(spec)
         });
         self.confirm_error(checked.await).await
-    }
-
-    /// Selects the services whose previous spec may use a secret, config or network.
-    async fn rollback_candidates(&self) -> ControlResult<By> {
-        if self.actor.scope.is_none() {
-            return Ok(By::All);
-        }
-        Ok(self.stacks.lock(&self.store).await?.rollback_candidates())
     }
 
     /// Converts a handler's result, and logs the refusal of a request that is not a read. The

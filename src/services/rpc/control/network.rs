@@ -1,5 +1,6 @@
 //! Network RPCs. The allocator fills in subnets and VXLAN IDs after a network is created.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,20 +10,22 @@ use prost_types::Any;
 use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, first_or_all, labels_match};
-use super::list::{Emit, Scan};
+use super::list::{Emit, Scan, stacks};
 use super::{ControlError, ControlResult, ControlService, fetch, required};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
-    self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
+    self, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
 };
 use crate::api::task::{self, COMPLETE};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::controllers::allocator::{
-    AddressSpace, Allocator, remove_network, tasks_on_network, validate_ipam_config,
+    AddressSpace, AllocError, Allocator, remove_network, tasks_on_network, validate_ipam_config,
 };
 use crate::services::leader::reconcile::read;
-use crate::storage::{By, ReadTx, Source as _, StoreError, Tx};
+use crate::storage::{
+    AnyObject, By, Derived, ReadTx, StoreError, StoreObject as _, Subject, Table, Tx,
+};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
 const SPEC_BYTES_MAX: usize = 64 << 10;
@@ -94,7 +97,8 @@ impl Scan for ListNetworksRequest {
         let request = request.into_inner();
         let filters = request.filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-        tx.try_each(first_or_all(names.selectors()), |network: Arc<Network>| {
+        let by = stacks::narrow::<Network>(tx, first_or_all(names.selectors()), &filters.labels)?;
+        tx.try_each(by, |network: Arc<Network>| {
             if names.all_match(&network.id, network::name(&network))
                 && labels_match(&filters.labels, &network.spec().annotations().labels)
             {
@@ -108,12 +112,69 @@ impl Scan for ListNetworksRequest {
     }
 }
 
-/// Returns whether an ingress network exists and is not being removed. Tries the default name
-/// before a scan.
+/// The subnets and VXLAN IDs that the stored networks have or request.
+#[derive(Default)]
+struct StoredSubnets {
+    space: AddressSpace,
+    /// The networks that wait for an automatic subnet, by ID.
+    waiting: BTreeMap<String, Arc<Network>>,
+}
+
+impl Derived for StoredSubnets {
+    const SUBJECTS: &'static [Subject] = &[Subject::Objects(Table::Network)];
+
+    fn observe(&mut self, _: Subject, id: &str, object: Option<&AnyObject>) {
+        self.space.remove(id);
+        self.waiting.remove(id);
+        if let Some(network) = object.and_then(Network::from_any) {
+            self.space.insert(network);
+            if needs_subnet(network) {
+                self.waiting.insert(id.to_owned(), Arc::clone(network));
+            }
+        }
+    }
+}
+
+impl StoredSubnets {
+    /// Fails if the allocator could not allocate a new network.
+    fn try_allocate(
+        &mut self,
+        cluster: Option<&Cluster>,
+        network: &Network,
+    ) -> Result<(), AllocError> {
+        self.space.set_pools(cluster);
+        if !needs_subnet(network) {
+            return self.space.allocate(network).map(drop);
+        }
+
+        // First set a subnet aside for each network that is still waiting for its own.
+        for waiting in self.waiting.values() {
+            if let Ok(allocated) = self.space.allocate(waiting) {
+                self.space.insert(&allocated);
+            }
+        }
+        let result = self.space.allocate(network).map(drop);
+        for waiting in self.waiting.values() {
+            self.space.insert(waiting);
+        }
+        result
+    }
+}
+
+fn needs_subnet(network: &Network) -> bool {
+    !network::is_allocated(network) && network.spec().ipam().configs.is_empty()
+}
+
+fn ingress_networks(tx: &Tx) -> Result<Vec<Arc<Network>>, StoreError> {
+    let ids = StoredSubnets::read_in(tx, |stored| stored.space.ingress_ids().clone())?;
+    ids.iter().filter_map(|id| tx.get(id).transpose()).collect()
+}
+
+/// Returns whether an ingress network exists and is not being removed.
 pub(super) fn has_ingress(tx: &Tx) -> Result<bool, StoreError> {
-    let is_usable = |found: Arc<Network>| Ok(network::is_ingress(&found) && !found.pending_delete);
-    let exists = |by| tx.any(by, is_usable);
-    Ok(exists(By::Name(INGRESS_NAME.into()))? || exists(By::All)?)
+    Ok(ingress_networks(tx)?
+        .iter()
+        .any(|found| !found.pending_delete))
 }
 
 /// Rejects the use of a network that has been removed but still has tasks that are stopping.
@@ -177,29 +238,16 @@ pub(super) fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network
         )));
     }
 
-    // Rebuild the address space from the subnets that are already allocated.
-    let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
-    let mut networks = tx.find::<Network>(By::All)?;
-    for existing in &networks {
-        if network::is_ingress(existing) && network::is_ingress(&network) {
-            check_not_being_removed(existing)?;
-        }
-        space.insert(existing);
-    }
-
-    // If this network needs an automatic subnet, first set one aside for each existing network that
-    // is still waiting for its own.
-    let needs_subnet = |network: &Network| {
-        !network::is_allocated(network) && network.spec().ipam().configs.is_empty()
-    };
-    networks.retain(|existing| needs_subnet(&network) && needs_subnet(existing));
-    for pending in networks {
-        if let Ok(allocated) = space.allocate(&pending) {
-            space.insert(&allocated);
+    if network::is_ingress(&network) {
+        for existing in ingress_networks(tx)? {
+            check_not_being_removed(&existing)?;
         }
     }
 
-    space.allocate(&network)?;
+    let cluster = tx.find::<Cluster>(By::All)?.pop();
+    StoredSubnets::read_in(tx, |stored| {
+        stored.try_allocate(cluster.as_deref(), &network)
+    })??;
     Ok(tx.create(network)?)
 }
 

@@ -7,7 +7,7 @@ use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::list::filter::NameFilters;
-use super::list::{Emit, Scan};
+use super::list::{Emit, Scan, stacks};
 use super::validate::{labels, variables};
 use super::{ControlService, METADATA_ROTATE, create_named, present, required, versions};
 use crate::api::types::*;
@@ -94,11 +94,10 @@ impl ControlService {
         request: RemoveSecretRequest,
     ) -> ControlResult<Response<RemoveSecretResponse>> {
         required(&request.secret_id)?;
-        let candidates = self.rollback_candidates().await?;
         let remove = move |tx: &mut Tx| {
             let secret = versions::fetch::<Secret>(&*tx, &request.secret_id)?;
             reject_used_by_volume(tx, &secret)?;
-            versions::remove(tx, secret, candidates)
+            versions::remove(tx, secret)
         };
         self.update(remove).await?;
         Ok(Response::new(RemoveSecretResponse {}))
@@ -116,7 +115,8 @@ impl Scan for ListSecretsRequest {
     ) -> ControlResult<()> {
         let filters = request.into_inner().filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-        tx.try_each(names.union(), |secret: Arc<Secret>| {
+        let by = stacks::narrow::<Secret>(tx, names.union(), &filters.labels)?;
+        tx.try_each(by, |secret: Arc<Secret>| {
             let matches = versions::is_listed(&filters.labels, &secret.spec().annotations().labels);
             if matches && !secret.internal {
                 emit(without_data(&secret))?;

@@ -8,7 +8,7 @@ use tonic::{Request, Response};
 
 use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
-use super::list::{Emit, Scan};
+use super::list::{Emit, Scan, stacks};
 use super::{ControlService, fetch, required};
 use crate::api::admin::RestorePhase;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
@@ -31,7 +31,7 @@ use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
 
 /// Number of stored tasks above which a pending task keeps the scheduler's short error. The details
-/// may need a read of all tasks, and the `docker` CLI polls five times a second.
+/// need the usage of all nodes, which a burst of changes makes a request read anew.
 const SURVEYED_TASKS_MAX: u64 = 10_000;
 
 impl ControlService {
@@ -127,7 +127,7 @@ impl Scan for ListTasksRequest {
         let by_node = node_ids.selector(By::NodeId);
         let by = first_or_all(names.selectors().into_iter().chain([by_service, by_node]));
         let by = match (by, filters.labels.get(STACK_LABEL)) {
-            (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+            (By::All, Some(stack)) if !stack.is_empty() => stacks::tasks_of(tx, stack)?,
             // The index has the stored state, and some tasks may show another.
             (By::All, _) if presenter.may_change_states() => By::All,
             // A lookup by state may scan all tasks, so for several states, scan once and filter.
@@ -186,7 +186,7 @@ impl<'a> Presenter<'a> {
             as_docker,
             down_node_ids,
             unreported_ids: unreported_task_ids(tx)?,
-            waits: Waits::new(tx, now),
+            waits: Waits::new(tx, now).without_costly_remedies(),
             readiness: Readiness::at(now),
         })
     }
@@ -310,23 +310,6 @@ fn with_error(mut task: Task, error: String) -> Task {
     TaskFacts::edit(&mut task, |facts| facts.note = Some(error.clone().into()));
     task.status.get_or_insert_default().err = error;
     task
-}
-
-/// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since
-/// any of those services may have belonged to the stack. `docker stack rm` lists a stack's tasks in
-/// a tight loop, so this must not read every task.
-fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
-    let in_stack = |service: Arc<Service>| {
-        let labels = &service.spec().annotations().labels;
-        labels.get(STACK_LABEL).is_some_and(|name| name == stack)
-    };
-    let mut selectors = Vec::new();
-    for id in tx.task_service_ids() {
-        if tx.get::<Service>(id)?.is_none_or(in_stack) {
-            selectors.push(By::ServiceId(id.into()));
-        }
-    }
-    Ok(By::Or(selectors))
 }
 
 /// Returns whether the task's service exists and the task needs no update. `services` caches the

@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::ca::signer::find_key_fault;
-use super::control::{ControlResult, check_engine_promotion};
+use super::control::{ControlResult, check_engine_promotion, list_for_engines};
 use super::dispatcher::Dispatcher;
 use crate::api::admin::migration_server::{Migration, MigrationServer};
 use crate::api::admin::*;
@@ -276,6 +276,7 @@ impl MigrationService {
 
     /// Drains each `swarmd` manager and promotes its paired Engine, if it has one.
     fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
+        list_for_engines(tx)?;
         for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
             if is_docker_engine(&node) {
                 continue;

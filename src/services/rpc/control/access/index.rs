@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use super::names::{self, Namespace, Pattern, stack_of};
 use super::totals::{self, Tasks, Total};
 use crate::api::admin::VolumesWithOptions;
-use crate::api::task::{COMPLETE, RUNNING, data_references};
+use crate::api::task::{COMPLETE, RUNNING};
 use crate::api::types::{Config, Network, Secret, Service};
 use crate::runtime::blocking;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
@@ -124,8 +124,6 @@ pub(crate) struct Index {
     peaks: HashMap<String, HashMap<String, Peak>>,
     /// The stacks and IDs of the removed services that are still in `peaks`.
     removed: BTreeSet<(String, String)>,
-    /// The IDs of the services whose last update has dropped a secret or config.
-    dropping: BTreeSet<String>,
 }
 
 impl Index {
@@ -142,7 +140,6 @@ impl Index {
             removed: BTreeSet::new(),
             taken: HashMap::new(),
             totals: BTreeMap::new(),
-            dropping: BTreeSet::new(),
         };
 
         index.add_all::<Service>(&view)?;
@@ -191,11 +188,6 @@ impl Index {
                 self.apply_tasks(sign, service);
                 for (namespace, pattern) in names::taken_by(service) {
                     self.apply_name(sign, &namespace, &pattern, &service.id, stack.cloned());
-                }
-                if sign == Sign::Add && is_dropping_references(service) {
-                    self.dropping.insert(service.id.clone());
-                } else {
-                    self.dropping.remove(&service.id);
                 }
             }
             _ => {
@@ -361,14 +353,4 @@ impl Index {
             .copied()
             .unwrap_or(0)
     }
-
-    /// Selects the services to which a rollback could return a secret or config.
-    pub(crate) fn rollback_candidates(&self) -> By {
-        By::Or(self.dropping.iter().cloned().map(By::IdPrefix).collect())
-    }
-}
-
-fn is_dropping_references(service: &Service) -> bool {
-    let current: HashSet<&String> = data_references(service.spec().task()).collect();
-    data_references(service.previous_spec().task()).any(|id| !current.contains(id))
 }

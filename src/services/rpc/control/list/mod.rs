@@ -5,6 +5,7 @@
 
 pub(super) mod direct;
 pub(super) mod filter;
+pub(super) mod stacks;
 
 use std::sync::Arc;
 use std::time::Duration;

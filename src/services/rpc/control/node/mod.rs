@@ -16,6 +16,7 @@ mod volumes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message as _;
 use tokio::time::Instant;
 use tonic::{Request, Response};
 
@@ -24,6 +25,7 @@ use super::list::filter::{NameFilters, any_of, enum_matches, first_or_all, label
 use super::list::{Emit, Scan};
 use super::lookup::default_cluster;
 use super::validate::labels::check_values;
+use super::validate::size;
 use super::{ControlService, METADATA_FORCE, fetch, known_enum, present, required, set_version};
 use crate::api::admin::DrainStatus;
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
@@ -36,7 +38,6 @@ use crate::raft::MemberView;
 use crate::services::controllers::network_keys;
 use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members;
-use crate::services::model::cluster::update_keeping_spec;
 use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
 use crate::storage::{By, ReadTx, Source as _, Tx};
@@ -260,6 +261,13 @@ impl NodeSpecUpdate {
         pair::preserve_record(&node, &mut spec);
         let mut current = node.spec().clone();
         let requested = spec.clone();
+        let [bytes, stored_bytes] = [&spec, &current].map(|it| it.annotations().encoded_len());
+        size::check(
+            "the node's labels",
+            bytes,
+            stored_bytes,
+            size::NODE_LABELS_BYTES_MAX,
+        )?;
 
         if self.merge_pairs
             && let Some(id) = pair::hidden_swarmd_id(&node)
@@ -487,13 +495,8 @@ pub(super) fn remove(
 
     // A node that has never had a certificate needs no revocation.
     if node.certificate().status().state() != issuance_status::State::Pending {
-        let mut cluster = default_cluster(tx)?;
-        // Purge first, so that this node's revocation and removal record are both kept even if its
-        // certificate expired long ago.
-        removed::purge_expired_revocations(tx, &mut cluster)?;
-        removed::revoke(tx, &mut cluster, &node, removal)?;
+        removed::revoke(tx, &node, removal)?;
         network_keys::request_replacement(tx)?;
-        update_keeping_spec(tx, cluster)?;
     }
 
     pairs::unpair(tx, &mut node)?;

@@ -5,17 +5,20 @@
 //! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time of the removal,
 //! the node that requested it, and the data needed to restore the removed node.
 //!
-//! The cluster object must fit into one log entry. Once its list is full, a revocation *overflows*:
-//! it is stored only in the record. Docker Engine managers do not enforce such a revocation.
+//! Each entry in that list rewrites the whole cluster object, so the list is kept short. Once it is
+//! full, a revocation *overflows*: it is stored only in the record. Docker Engine managers do not
+//! enforce such a revocation, so the list may be much longer while one is a manager, and a revert
+//! [copies the overflowed revocations](list_for_engines) into it before it promotes any.
 
-use parking_lot::Mutex;
+use std::sync::Arc;
+
 use prost::Message as _;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::*;
-use crate::api::naming::node_name;
+use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::types::issuance_status::State as Issuance;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -35,10 +38,21 @@ use crate::services::rpc::ca::rotation::request_renewal;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
 use crate::services::rpc::control::{ControlService, fetch, required};
-use crate::storage::{Interest, Query, ReadTx, Source as _, Store, StoreError, Table, Tx};
+use crate::storage::store::proposal::MAX_REQUEST_BYTES;
+use crate::storage::{
+    AnyObject, By, Derived, Query, ReadTx, Source, Store, StoreError, StoreObject as _, Subject,
+    Table, Tx,
+};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
+/// Length up to which that list grows while no Docker Engine is a manager.
+pub(crate) const SHORT_LIST_MAX: usize = 100;
+/// Size of the cluster object above which a removal does not rewrite it. The removal of a pair
+/// writes it twice, beside both nodes.
+const REWRITTEN_CLUSTER_BYTES_MAX: usize = 448 << 10;
+/// The room that a removal needs in its log entry besides the cluster and the node.
+const REMOVAL_OVERHEAD_BYTES: usize = 8 << 10;
 /// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
 const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
 /// Maximum number of revocations to purge per transaction.
@@ -54,19 +68,27 @@ pub(crate) struct Removal {
     pub force: bool,
 }
 
-/// Revokes a node's certificates and records the removal. The caller stores `cluster`.
-pub(super) fn revoke(
-    tx: &mut Tx,
-    cluster: &mut Cluster,
-    node: &Node,
-    removal: &Removal,
-) -> ControlResult<()> {
-    let expiry = revocation_expiry(tx, cluster, certificate_not_after(node))?;
-    let list = &mut cluster.blacklisted_certificates;
-    let overflows = list.len() >= LISTED_REVOCATIONS_MAX;
-    if !overflows {
-        let expiry = Some(expiry);
-        list.insert(node.id.clone(), BlacklistedCertificate { expiry });
+/// Revokes a node's certificates and records the removal.
+pub(super) fn revoke(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResult<()> {
+    let mut cluster = default_cluster(tx)?;
+    let expiry = revocation_expiry(tx, &cluster, certificate_not_after(node))?;
+
+    let mut overflows = true;
+    if can_rewrite(tx, &cluster, node) {
+        // Purge first, so that this node's revocation and removal record are both kept even if its
+        // certificate expired long ago.
+        let old_list = cluster.blacklisted_certificates.clone();
+        purge_expired_revocations(tx, &mut cluster)?;
+
+        let list = &mut cluster.blacklisted_certificates;
+        overflows = list.len() >= list_length_max(tx)?;
+        if !overflows {
+            let expiry = Some(expiry);
+            list.insert(node.id.clone(), BlacklistedCertificate { expiry });
+        }
+        if *list != old_list {
+            cluster::update_keeping_spec(tx, cluster)?;
+        }
     }
 
     let stored = StoredRemovedNode {
@@ -82,6 +104,48 @@ pub(super) fn revoke(
         node: restorable_fields(node).encode_to_vec(),
     };
     Ok(tx.put_record(&stored, &node.id)?)
+}
+
+/// Returns true if the log entry that removes `node` has room for the cluster object. It may lack
+/// that if an earlier version, or Docker's manager, has accepted very large labels.
+fn can_rewrite(tx: &Tx, cluster: &Cluster, node: &Node) -> bool {
+    let bytes = cluster.encoded_len();
+    // The removal record has a second copy of the node's spec.
+    let node_bytes = node.encoded_len() + node.spec().encoded_len();
+    bytes <= REWRITTEN_CLUSTER_BYTES_MAX
+        && tx.request_bytes() + bytes + node_bytes + REMOVAL_OVERHEAD_BYTES <= MAX_REQUEST_BYTES
+}
+
+fn list_length_max(tx: &Tx) -> Result<usize, StoreError> {
+    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
+    if managers.iter().any(|manager| is_docker_engine(manager)) {
+        return Ok(LISTED_REVOCATIONS_MAX);
+    }
+    Ok(SHORT_LIST_MAX)
+}
+
+/// Copies the overflowed revocations into the cluster's list, where Docker Engine managers look for
+/// them, as far as it has room. Their records stay as they are, so this is one write.
+pub(crate) fn list_for_engines(tx: &mut Tx) -> ControlResult<()> {
+    let overflowed = list_overflowed_revocations(&*tx)?;
+    if overflowed.is_empty() {
+        return Ok(());
+    }
+
+    let mut cluster = default_cluster(tx)?;
+    let list = &mut cluster.blacklisted_certificates;
+    let old_length = list.len();
+    for node in overflowed {
+        if list.len() < LISTED_REVOCATIONS_MAX {
+            let seconds = node.certificate_expires_unix_seconds;
+            let expiry = Some(Timestamp { seconds, nanos: 0 });
+            list.insert(node.node_id, BlacklistedCertificate { expiry });
+        }
+    }
+    if list.len() > old_length {
+        cluster::update_keeping_spec(tx, cluster)?;
+    }
+    Ok(())
 }
 
 /// Returns the time by which all certificates of a node have expired, including replaced ones.
@@ -123,40 +187,50 @@ fn if_overflowed(stored: StoredRemovedNode) -> Option<RemovedNode> {
     (info.certificate_expires_unix_seconds != 0).then_some(info)
 }
 
-/// Returns a predicate that tests whether a node is revoked. The predicate runs for every request,
-/// so it keeps its own copy of the cluster object, which can be too large for the store's cache.
+/// The cluster object, which can be too large for the store's cache.
+#[derive(Default)]
+struct StoredCluster(Option<Arc<Cluster>>);
+
+impl Derived for StoredCluster {
+    const SUBJECTS: &'static [Subject] = &[Subject::Objects(Table::Cluster)];
+
+    fn observe(&mut self, _: Subject, id: &str, object: Option<&AnyObject>) {
+        self.0.take_if(|stored| stored.id == id);
+        if let Some(stored) = object.and_then(Cluster::from_any)
+            && stored.spec().annotations().name == cluster::DEFAULT_CLUSTER
+        {
+            self.0 = Some(Arc::clone(stored));
+        }
+    }
+}
+
+/// Returns a predicate that tests whether a node is revoked. The predicate runs for every request.
 ///
 /// A read error yields `UNAVAILABLE`, because the node would treat a denial as final.
 pub(crate) fn removed_node_predicate(
     store: &Store,
 ) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
     let store = store.clone();
-    let interests = [Interest::Table(Table::Cluster)];
-    let load = move |store: &Store| store.view_and_watch(&interests, cluster::default_cluster);
-    let cache = Mutex::new(load(&store));
-    let unavailable = |error: &StoreError| {
-        Status::unavailable(format!("cannot check certificate revocation: {error}"))
-    };
-
     move |node_id| {
-        let record = store.view(|tx| tx.record_or_default(node_id));
-        if if_overflowed(record.map_err(|error| unavailable(&error))?).is_some() {
-            return Ok(true);
-        }
-
-        let (cluster, changes) = &mut *cache.lock();
-        // Reload after a failed read, a change to the cluster, or the loss of the subscription.
-        if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
-            (*cluster, *changes) = load(&store);
-        }
-        let cluster = cluster.as_ref().map_err(unavailable)?.as_ref();
-        Ok(cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id)))
+        store
+            .view(|view| is_revoked(view, node_id))
+            .map_err(|error| {
+                Status::unavailable(format!("cannot check certificate revocation: {error}"))
+            })
     }
 }
 
-fn list_overflowed_revocations(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {
+fn is_revoked(view: &ReadTx, node_id: &str) -> Result<bool, StoreError> {
+    if if_overflowed(view.record_or_default(node_id)?).is_some() {
+        return Ok(true);
+    }
+    let cluster = StoredCluster::read(view, |stored| stored.0.clone())?;
+    Ok(cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id)))
+}
+
+fn list_overflowed_revocations(source: &impl Source) -> Result<Vec<RemovedNode>, StoreError> {
     let mut nodes = Vec::new();
-    tx.each_record(Query::all(), |it| nodes.extend(if_overflowed(it.record)))?;
+    source.each_record(Query::all(), |it| nodes.extend(if_overflowed(it.record)))?;
     Ok(nodes)
 }
 
@@ -283,6 +357,7 @@ impl Nodes for ControlService {
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let mut nodes = list_overflowed_revocations(tx)?;
+            nodes.retain(|node| !cluster.blacklisted_certificates.contains_key(&node.node_id));
             for (id, revocation) in &cluster.blacklisted_certificates {
                 nodes.push(describe(id, revocation, tx.get_record(id.as_str())?));
             }
@@ -389,8 +464,9 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     // The revocation is in the cluster object or, if that had no room for it, only in the removal
     // record.
     let stored = tx.get_record::<StoredRemovedNode>(id)?;
-    let removed = match cluster.blacklisted_certificates.remove(id) {
-        Some(revocation) => Some(describe(id, &revocation, stored.clone())),
+    let listed = cluster.blacklisted_certificates.remove(id);
+    let removed = match &listed {
+        Some(revocation) => Some(describe(id, revocation, stored.clone())),
         None => stored.clone().and_then(if_overflowed),
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
@@ -425,7 +501,9 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         tx.update(engine)?;
     }
 
-    cluster::update_keeping_spec(tx, cluster)?;
+    if listed.is_some() {
+        cluster::update_keeping_spec(tx, cluster)?;
+    }
     tx.delete_record::<StoredRemovedNode>(id)?;
     tx.create(node)?;
     orphans::await_reports_again(tx, id)?;

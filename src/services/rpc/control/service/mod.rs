@@ -14,7 +14,7 @@ use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
-use super::list::{Emit, Scan};
+use super::list::{Emit, Scan, stacks};
 use super::network::{check_not_being_removed, has_ingress};
 use super::validate::release::check_volumes;
 use super::validate::{affinity, limits, service, variables};
@@ -169,6 +169,7 @@ impl Scan for ListServicesRequest {
 
         // Narrow the scan with one index. All filters are then applied to each candidate.
         let by = first_or_all(names.selectors().into_iter().chain([by_runtime]));
+        let by = stacks::narrow::<Service>(tx, by, &filters.labels)?;
 
         tx.try_each(by, |service: Arc<Service>| {
             let Annotations { name, labels, .. } = service.spec().annotations();

@@ -64,6 +64,8 @@ async fn remove(env: &Fixture, id: &str) -> String {
 async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
     let env = Fixture::new();
     env.put([largest_cluster()]).await;
+    // The list grows that long only while an Engine is a manager.
+    env.put([engine_manager()]).await;
     let mut description = huge_description(shape);
     truncate_description(&mut description);
     let mut status = huge_status(shape);
@@ -93,7 +95,7 @@ async fn remove_largest_pair(shape: (usize, usize), task_count: usize) {
     assert_eq!(update(&env, &engine, drain).await, "OK");
     assert_eq!(remove(&env, "engine").await, "OK");
 
-    assert!(env.all::<Node>().is_empty());
+    assert_eq!(env.all::<Node>().len(), 1);
     let revoked = &env.all::<Cluster>()[0].blacklisted_certificates;
     assert!(revoked.contains_key("swarmd") && revoked.contains_key("engine"));
     for task in env.all::<Task>() {

@@ -1,6 +1,7 @@
 //! Control API tests. They call the gRPC trait and assert the code and text that a client receives.
 
 mod clusters;
+mod costs;
 mod history;
 mod hostile;
 mod limits;
@@ -251,6 +252,14 @@ pub(super) fn node(id: &str, role: NodeRole, state: node_status::State) -> Node 
         }),
         ..Default::default()
     }
+}
+
+/// Returns a Docker Engine that is a manager, as during a migration.
+pub(super) fn engine_manager() -> Node {
+    let mut manager = node("docker", NodeRole::Manager, node_status::State::Ready);
+    let description = manager.description.get_or_insert_default();
+    description.engine.get_or_insert_default().engine_version = "28.5.2".into();
+    manager
 }
 
 /// Returns a task in the observed `state` whose desired state is RUNNING.

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
+
+use super::size;
 use crate::api::labels::{
     self, AFTER_LABEL, Label, MAX_UNAVAILABLE_LABEL, Object, PREFIX, PULL_FIRST_LABEL,
     RUN_DEADLINE_LABEL, SCHEDULE_LABEL, Type, UPDATE_DEADLINE_LABEL,
@@ -18,6 +21,7 @@ use crate::api::types::{Annotations, ServiceSpec};
 use crate::api::validate::{Invalid, dns_name, nearest};
 use crate::services::model::budget::REPLICAS_MAX;
 use crate::services::model::cron::Schedule;
+use crate::services::rpc::control::error::ControlResult;
 
 type Labels = BTreeMap<String, String>;
 
@@ -120,9 +124,15 @@ fn check_container(labels: &Labels) -> Result<(), Invalid> {
 }
 
 /// Validates the labels of a secret or config.
-pub(crate) fn check_data(annotations: &Annotations) -> Result<(), Invalid> {
+pub(crate) fn check_data(annotations: &Annotations) -> ControlResult<()> {
+    size::check(
+        "the labels",
+        annotations.encoded_len(),
+        0,
+        size::SPEC_BYTES_MAX,
+    )?;
     check_keys(&annotations.labels, Object::SecretOrConfig)?;
-    check_values(&annotations.labels, Object::SecretOrConfig)
+    Ok(check_values(&annotations.labels, Object::SecretOrConfig)?)
 }
 
 fn check_keys(labels: &Labels, object: Object) -> Result<(), Invalid> {

@@ -9,5 +9,6 @@ pub(super) mod limits;
 pub(super) mod managers;
 pub(crate) mod release;
 pub(super) mod service;
+pub(super) mod size;
 pub(super) mod variables;
 pub(super) mod volume;

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use prost::Message as _;
 
+use super::size::{SERVICE_BYTES_MAX, check_allocated};
 use super::{container, labels, release, variables};
 use crate::api::labels::SCHEDULE_LABEL;
 use crate::api::network::is_ingress_port;
@@ -15,7 +16,6 @@ use crate::runtime::blocking;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::known_enum;
 use crate::storage::Tx;
-use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 
 /// Minimum CPU limit or reservation, in billionths of a CPU.
 const NANO_CPUS_MIN: i64 = 1_000_000;
@@ -28,10 +28,6 @@ const GENERIC_KIND_CHARS_MIN: usize = 3;
 
 /// Runtime kinds that a generic runtime must not use.
 const BUILT_IN_KINDS: [&str; 2] = ["container", "attachment"];
-
-/// Maximum encoded size of a spec. One log entry must hold two copies plus overhead: a service with
-/// its previous spec, or a task with its replacement.
-const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 
 const PORT_MAX: u32 = u16::MAX as u32;
 
@@ -72,20 +68,20 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
     check_size(spec.encoded_len())
 }
 
-/// Checks that a spec's variables can be filled in, and that it is not too large then.
+/// Checks that a spec's variables can be filled in, and that it is not too large with them and with
+/// its allocations.
 pub(crate) fn check_filled(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
-    match variables::check_values(tx, spec)? {
-        0 => Ok(()),
-        added_bytes => check_size(spec.encoded_len() + added_bytes),
-    }
+    let bytes = spec.encoded_len() + variables::check_values(tx, spec)?;
+    check_size(bytes)?;
+    check_allocated(tx, spec, bytes)
 }
 
 /// Rejects a spec that could be stored but would be too large to update or restart.
 fn check_size(spec_bytes: usize) -> ControlResult<()> {
     match spec_bytes {
-        0..=SPEC_BYTES_MAX => Ok(()),
+        0..=SERVICE_BYTES_MAX => Ok(()),
         bytes => Err(ControlError::InvalidArgument(format!(
-            "the service spec has {bytes} bytes, but the limit is {SPEC_BYTES_MAX}; move \
+            "the service spec has {bytes} bytes, but the limit is {SERVICE_BYTES_MAX}; move \
              large content into configs"
         ))),
     }

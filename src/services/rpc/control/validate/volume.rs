@@ -1,5 +1,8 @@
 //! Validation of the specs of cluster volumes.
 
+use prost::Message as _;
+
+use super::size::{self, SPEC_BYTES_MAX};
 use crate::api::types::volume_access_mode::{Scope, Sharing};
 use crate::api::types::volume_spec::VolumeAvailability;
 use crate::api::types::{CapacityRange, VolumeAccessMode, VolumeSpec};
@@ -11,6 +14,7 @@ const NAME_BYTES_MAX: usize = 128;
 
 /// Validates the spec of a new volume.
 pub(crate) fn check_spec(spec: &VolumeSpec) -> ControlResult<()> {
+    size::check("the volume spec", spec.encoded_len(), 0, SPEC_BYTES_MAX)?;
     match spec.driver().name.as_str() {
         "" => return Err(ControlError::invalid("driver must be specified")),
         // The default of the Docker CLI.
@@ -31,6 +35,9 @@ pub(crate) fn check_spec(spec: &VolumeSpec) -> ControlResult<()> {
 
 /// Fails if an update changes more than the labels and the availability.
 pub(crate) fn check_update(old: &VolumeSpec, new: &VolumeSpec) -> ControlResult<()> {
+    let [bytes, stored_bytes] = [new, old].map(|spec| spec.annotations().encoded_len());
+    size::check("the volume's labels", bytes, stored_bytes, SPEC_BYTES_MAX)?;
+
     for (field, is_same) in [
         ("Name", old.annotations().name == new.annotations().name),
         ("Group", old.group == new.group),

@@ -26,7 +26,7 @@ use crate::api::types::{Annotations, Cluster, Secret, Service, Version};
 use crate::api::versions::{FORMER_NAME_INDEX, former_name, is_hidden, mark_hidden, mark_old};
 use crate::services::model::registries::login_registry;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
-use crate::storage::{By, Source, StoreError, StoreObject, Tx};
+use crate::storage::{By, Derived as _, Keyed, Lookup, Source, StoreError, StoreObject, Tx};
 
 /// Maximum encoded size of two versions together. One log entry holds both, and some overhead.
 const TWO_VERSIONS_BYTES_MAX: usize = MAX_REQUEST_BYTES - (64 << 10);
@@ -158,27 +158,30 @@ fn retire<T: Versioned>(tx: &mut Tx, mut object: T, successor: &T) -> ControlRes
     Ok(())
 }
 
+/// An index of services by the IDs of the secrets and configs that a rollback would give them.
+struct ByPreviousData;
+
+impl Keyed for ByPreviousData {
+    type Object = Service;
+
+    fn keys(service: &Service) -> BTreeSet<String> {
+        data_references(service.previous_spec().task())
+            .cloned()
+            .collect()
+    }
+}
+
 /// Removes `object` and its old versions. Fails if the spec of a service uses any. Those that the
-/// previous spec of one of `rollback_candidates` uses are only hidden.
-pub(super) fn remove<T: Versioned>(
-    tx: &mut Tx,
-    object: Arc<T>,
-    rollback_candidates: By,
-) -> ControlResult<()> {
+/// previous spec of a service uses are only hidden.
+pub(super) fn remove<T: Versioned>(tx: &mut Tx, object: Arc<T>) -> ControlResult<()> {
     let name = object.name().unwrap_or_default().into_owned();
     let mut versions = old_versions::<T>(&*tx, &name)?;
     versions.retain(|old| !is_removed(&**old));
     versions.push(object);
     check_unused(tx, &name, &versions)?;
 
-    let candidates = tx.find::<Service>(rollback_candidates)?;
-    let needed: BTreeSet<&str> = candidates
-        .iter()
-        .flat_map(|service| data_references(service.previous_spec().task()))
-        .map(String::as_str)
-        .collect();
     for version in versions {
-        if needed.contains(version.id()) {
+        if !Lookup::<ByPreviousData>::read_in(tx, |index| index.ids(version.id()))?.is_empty() {
             let mut hidden = T::clone(&version);
             mark_hidden(hidden.annotations_mut(), version.id());
             tx.update(hidden)?;
