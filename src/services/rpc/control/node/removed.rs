@@ -91,6 +91,13 @@ pub(super) fn revoke(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
         }
     }
 
+    if overflows && list_length_max(tx)? == LISTED_REVOCATIONS_MAX {
+        tracing::warn!(
+            node_id = node.id,
+            "Engine managers will not enforce a revocation; rotate the root CA"
+        );
+    }
+
     let stored = StoredRemovedNode {
         info: Some(RemovedNode {
             node_id: node.id.clone(),

@@ -1,9 +1,11 @@
 //! Bounds on the numbers in a service spec, and on the size of objects.
 
+use prost::Message as _;
 use service_spec::Mode;
 
 use super::*;
 use crate::api::labels::{DELAY_MAX_LABEL, MAX_REPLICAS_LABEL};
+use crate::services::rpc::control::validate::size;
 
 fn replicated(replicas: u64) -> ServiceSpec {
     ServiceSpec {
@@ -94,6 +96,23 @@ async fn service_is_accepted_only_if_its_ports_fit_once_they_are_allocated() {
         ..Default::default()
     });
     env.store.update(|tx| tx.update(service)).await.unwrap();
+}
+
+#[tokio::test]
+async fn service_that_was_stored_with_too_many_ports_can_be_updated_without_more() {
+    let env = Fixture::new();
+    env.put([Service {
+        id: "web".into(),
+        spec: Some(with_ports(38_000)),
+        ..Default::default()
+    }])
+    .await;
+
+    for (ports, is_accepted) in [(38_000, true), (38_001, false)] {
+        let spec = with_ports(ports);
+        let check = |tx: &mut Tx| size::check_allocated(tx, &spec, spec.encoded_len());
+        assert_eq!(env.store.update(check).await.is_ok(), is_accepted);
+    }
 }
 
 #[tokio::test]

@@ -8,10 +8,10 @@
 use prost::Message as _;
 
 use crate::api::network::{self, is_ingress_port};
-use crate::api::types::{Network, PortConfig, ServiceSpec};
+use crate::api::types::{Network, PortConfig, Service, ServiceSpec};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
-use crate::storage::{StoreError, Tx};
+use crate::storage::{By, StoreError, Tx};
 
 /// Maximum encoded size of a service's spec with its allocations. One log entry must hold two copies
 /// plus overhead: a service with its previous spec, or a task with its replacement.
@@ -52,8 +52,8 @@ pub(crate) fn check(
 /// `spec_bytes` is the size of the spec with its variables filled in.
 pub(crate) fn check_allocated(tx: &Tx, spec: &ServiceSpec, spec_bytes: usize) -> ControlResult<()> {
     let ports = &spec.endpoint().ports;
-    let bytes = spec_bytes + ports.iter().map(port_bytes).sum::<usize>() + network_bytes(tx, spec)?;
-    if bytes > SERVICE_BYTES_MAX {
+    let bytes = spec_bytes + allocation_bytes(tx, spec)?;
+    if bytes > SERVICE_BYTES_MAX && !was_too_large(tx, spec)? {
         return Err(ControlError::invalid(format!(
             "with its {} ports and {} networks, the service would take {bytes} bytes, but the \
              limit is {SERVICE_BYTES_MAX}; publish fewer ports, use the host's network, or attach \
@@ -63,6 +63,24 @@ pub(crate) fn check_allocated(tx: &Tx, spec: &ServiceSpec, spec_bytes: usize) ->
         )));
     }
     Ok(())
+}
+
+/// Returns true if the service was stored beyond the limit, with ports and networks that take at
+/// least as much room. It can then still be updated, scaled and rolled back.
+fn was_too_large(tx: &Tx, spec: &ServiceSpec) -> Result<bool, StoreError> {
+    let name = spec.annotations().name.clone();
+    let Some(stored) = tx.find::<Service>(By::Name(name))?.pop() else {
+        return Ok(false);
+    };
+    let allocated = allocation_bytes(tx, stored.spec())?;
+    Ok(stored.spec().encoded_len() + allocated > SERVICE_BYTES_MAX
+        && allocation_bytes(tx, spec)? <= allocated)
+}
+
+/// Returns the size of what the managers add to a spec for its ports and networks.
+fn allocation_bytes(tx: &Tx, spec: &ServiceSpec) -> Result<usize, StoreError> {
+    let ports = spec.endpoint().ports.iter();
+    Ok(ports.map(port_bytes).sum::<usize>() + network_bytes(tx, spec)?)
 }
 
 /// Returns the size of the copies of a port that a task has besides the one in the spec: the
