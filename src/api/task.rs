@@ -285,8 +285,8 @@ pub(crate) const MISSING_IMAGE: &str = "No such image";
 /// The part of a node's error which shows that a disk is full.
 pub(crate) const FULL_DISK: &str = "no space left on device";
 
-/// Returns whether a node's error is known to mean that the node could not pull the task's image,
-/// for another reason than a [full disk](is_full_disk).
+/// Returns whether a node's error is known to mean that the node could not pull the task's image.
+/// The caller must check for a [full disk](is_full_disk) first.
 pub(crate) fn is_missing_image(error: &str) -> bool {
     // From version 29.7 on, an Engine reports why the pull failed. These are the beginnings of its
     // errors. Later in an error, the same words can come from a log driver or a plugin.
@@ -323,7 +323,7 @@ pub(crate) fn is_missing_image(error: &str) -> bool {
     const VOLUME_ERRORS: [&str; 2] = ["failed to copy file", "failed to copy xattr"];
 
     let begins_with_any = |starts: &[&str]| starts.iter().any(|start| begins_with(error, start));
-    begins_with_any(PULL_ERRORS) && !begins_with_any(&VOLUME_ERRORS) && !is_full_disk(error)
+    begins_with_any(PULL_ERRORS) && !begins_with_any(&VOLUME_ERRORS)
 }
 
 /// Returns whether a node's error means that one of the node's disks is full.

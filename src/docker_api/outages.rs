@@ -21,8 +21,9 @@ use crate::api::types::task_spec::Runtime;
 const UPDATE_TIME: Duration = Duration::from_secs(30);
 const IMAGES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// The texts by which an Engine passes on a registry's refusal, often with status 500.
-const REFUSALS: [&str; 8] = [
+/// The texts by which an Engine passes on a registry's refusal, or a fault in its own settings,
+/// often with status 500. Waiting heals neither.
+const REFUSALS: [&str; 12] = [
     "manifest unknown",
     "name unknown",
     "not found",
@@ -31,6 +32,10 @@ const REFUSALS: [&str; 8] = [
     "unauthorized",
     "authorization failed",
     "no basic auth credentials",
+    "error parsing http 404",
+    "x509:",
+    "invalid peer certificate",
+    "http response to https client",
 ];
 
 /// Returns true if a registry has not answered, or has answered with status 429 or 5xx. The error
@@ -115,6 +120,17 @@ mod tests {
             ..ContainerSpec::default()
         }));
         spec
+    }
+
+    #[test]
+    fn untrusted_registry_is_no_outage() {
+        for (message, expected) in [
+            ("x509: certificate signed by unknown authority", false),
+            ("server gave HTTP response to HTTPS client", false),
+            ("net/http: TLS handshake timeout", true),
+        ] {
+            assert_eq!(is_outage(&Error::internal(message)), expected, "{message}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

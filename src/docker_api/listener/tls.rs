@@ -218,7 +218,10 @@ mod tests {
         let client = blocking(move || openssl(dir.path(), &Vec::from_iter(command.split(' '))));
         let server = async { acceptor.accept(listener.accept().await.unwrap().0).await };
         let (_, result) = tokio::join!(client, server);
-        assert!(remedy(&result.unwrap_err()).unwrap().contains("P-384"));
+        let error = result.unwrap_err();
+        let cause = tls_error(&error);
+        assert_eq!(cause, Some(&rustls::Error::NoCertificatesPresented));
+        assert!(remedy(&error).unwrap().contains("P-384"));
 
         // A port scan needs no action.
         assert_eq!(remedy(&io::ErrorKind::UnexpectedEof.into()), None);

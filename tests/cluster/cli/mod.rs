@@ -4,6 +4,7 @@ pub mod explain;
 pub mod history;
 pub mod output;
 pub mod process;
+pub mod registries;
 pub mod service_modes;
 pub mod services;
 pub mod systemd;

@@ -177,9 +177,9 @@ pub fn edit(
 }
 
 /// Returns the task with a status that its agent reported. A repeated RUNNING keeps the timestamp
-/// of the first report, and so does a repeated error during the preparation. If a task exits while its desired state is RUNNING, and not because its
-/// Engine or host restarted, its uptime is recorded. That uses the agent's clock, since the report
-/// may be late.
+/// of the first report, and so does a repeated error during the preparation. If a task exits while
+/// its desired state is RUNNING, and not because its Engine or host restarted, its uptime is
+/// recorded. That uses the agent's clock, since the report may be late.
 pub(crate) fn with_status(mut task: Task, mut status: TaskStatus) -> Task {
     let old = task.status.take().unwrap_or_default();
     if old.state == RUNNING && status.state == RUNNING {
