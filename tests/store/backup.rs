@@ -141,7 +141,7 @@ fn locked_backup_requires_unlock_key() {
     assert!(!target.exists());
     let restored = swarm_db(&[&restore[..], &key].concat());
     assert!(restored.status.success(), "{}", output_text(&restored));
-    assert_contains(&output_text(&restored), "unlock key that was valid");
+    assert_contains(&output_text(&restored), "unlock key that opens the backup");
 }
 
 #[test]

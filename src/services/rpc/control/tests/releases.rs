@@ -147,6 +147,9 @@ async fn only_a_change_of_settings_after_a_success_moves_the_rollback_target() {
             let target = web.previous_spec().task().container().image.as_str();
             let expected = if number < 2 {
                 same_settings
+            } else if number == 3 && matches!(state, Paused | RollbackPaused) {
+                // Scaling leaves a paused rollout paused.
+                (other_settings.0, state)
             } else {
                 other_settings
             };
