@@ -255,12 +255,14 @@ impl FaultyMount {
 
 impl Drop for FaultyMount {
     fn drop(&mut self) {
-        // Closing the device fails the calls that wait.
-        drop(self.fuse.take());
         let _ = Command::new("umount")
-            .arg("--lazy")
+            .args(["--lazy", "--internal-only", "--no-canonicalize"])
             .arg(&self.path)
             .status();
+
+        // Closing the device fails the calls that wait. If the mount were still there, a manager
+        // could record it as its share, and would then refuse the local disk below it.
+        drop(self.fuse.take());
     }
 }
 

@@ -49,7 +49,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
         .expect_err("it is too large");
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status:?}");
 
-    // This request is within the gRPC limit, but exceeds the 1.5 MiB limit of a raft entry.
+    // This request is within the gRPC limit, but its labels would not fit into a raft entry.
     let annotations = Annotations {
         name: "labelled".to_string(),
         labels: [("big".to_string(), "x".repeat(2 << 20))].into(),
@@ -65,7 +65,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
         .await
         .unwrap_err();
     assert!(
-        status.message().contains("bytes, limit 1572864"),
+        status.message().contains("but the limit is 262144"),
         "{status:?}"
     );
 
