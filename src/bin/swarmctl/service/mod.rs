@@ -333,16 +333,23 @@ async fn scale(
         let (name, replicas) =
             parsed.with_context(|| format!("{target:?} is not SERVICE=REPLICAS"))?;
         let service = resolve::service(context, name).await?;
-        flags::set_replicas(&mut service.spec.unwrap_or_default(), replicas)
-            .context(name.to_owned())?;
-        changes.push((service.id, replicas));
+        let mut scaled = service.spec().clone();
+        flags::set_replicas(&mut scaled, replicas).context(name.to_owned())?;
+        let is_unchanged = scaled == *service.spec();
+        changes.push((service, replicas, is_unchanged));
     }
 
     let mut services = Vec::new();
-    for (id, replicas) in changes {
+    for (service, replicas, is_unchanged) in changes {
+        // An update that changes nothing would retry a paused one.
+        if is_unchanged {
+            services.push(service);
+            continue;
+        }
+
         let edit =
             async |_: &mut Context, spec: &mut ServiceSpec| flags::set_replicas(spec, replicas);
-        services.push(update_spec(context, &id, edit).await?);
+        services.push(update_spec(context, &service.id, edit).await?);
     }
     report_and_wait(context, &services, wait).await
 }

@@ -22,7 +22,7 @@ use crate::services::model::slot::update::{is_retried, without_move};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::tasks::slots::{Vacancy, vacancy_reason};
-use crate::services::model::workload::started_at;
+use crate::services::model::workload::{Phase, started_at};
 use crate::storage::{ReadTx, StoreError};
 
 /// The state of a service's slots relative to its spec. The pairs are (task ID, slot).
@@ -151,6 +151,10 @@ impl Survey {
         if task::is_terminal(task) {
             return Ok(());
         }
+        if self.fails_since_earlier_attempt(task) {
+            self.starting.push((task.id.clone(), key));
+            return Ok(());
+        }
 
         match vacancy_reason(view, &key)? {
             Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
@@ -167,6 +171,18 @@ impl Survey {
             Vacancy::Lost | Vacancy::Unknown | Vacancy::Terminated(_) => {}
         }
         Ok(())
+    }
+
+    /// Returns true if the update retries a paused one, and `task` restarts a replica that failed in
+    /// that attempt.
+    ///
+    /// The retry waits for such a replica before it stops another. A client that repeats the same
+    /// spec, such as an autoscaler, would otherwise give a bad release one good replica each time.
+    /// A rollback does not wait, since it must not leave the bad release in place.
+    fn fails_since_earlier_attempt(&self, task: &Task) -> bool {
+        Phase::of(&self.service) == Phase::Updating
+            && TaskFacts::failures(task).is_some()
+            && !self.is_from_this_update(task)
     }
 
     /// Returns true if an update is in progress, and `task` was created since it began.
