@@ -433,12 +433,20 @@ mod tests {
 
     #[tokio::test]
     async fn only_an_unknown_address_is_foreign() {
-        let store = TestStore::new();
-        let mut engine = Node::default();
+        let fixture = Fixture::new().await;
+        let store = fixture.store.store();
+        let mut engine = Node::clone(&store.view(|view| view.get::<Node>("e2")).unwrap().unwrap());
         engine.status.get_or_insert_default().addr = "10.0.0.2".into();
+        let mut manager = fixture.manager.clone();
+        manager.status.get_or_insert_default().addr = "10.0.1.2".into();
+        manager.manager_status.get_or_insert_default().addr = "10.0.2.2:2377".into();
+        store.update(|tx| tx.create(manager)).await.unwrap();
+
         for (from, expected) in [
             ("10.0.0.2", false),
             ("::ffff:10.0.0.2", false),
+            ("10.0.1.2", false),
+            ("10.0.2.2", false),
             ("127.0.0.1", false),
             ("10.0.0.9", true),
         ] {
