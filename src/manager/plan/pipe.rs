@@ -8,14 +8,12 @@
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use zeroize::Zeroizing;
 
 use super::files::PlanFiles;
-use crate::api::admin::CapabilitiesResponse;
 use crate::raft::MemberView;
 
 /// Room for the report on some hundred thousand services.
@@ -49,7 +47,6 @@ pub(crate) struct Member {
     reachable: bool,
     faulty: bool,
     engine: bool,
-    feature_level: Option<u32>,
 }
 
 impl From<MemberView> for Member {
@@ -63,19 +60,12 @@ impl From<MemberView> for Member {
             reachable: view.reachable,
             faulty: view.faulty,
             engine: view.engine,
-            feature_level: view.capabilities.map(|known| known.feature_level),
         }
     }
 }
 
 impl Member {
     pub(crate) fn view(&self) -> MemberView {
-        let capabilities = self
-            .feature_level
-            .map(|feature_level| CapabilitiesResponse {
-                feature_level,
-                ..Default::default()
-            });
         MemberView {
             raft_id: self.raft_id,
             node_id: self.node_id.clone(),
@@ -85,7 +75,6 @@ impl Member {
             reachable: self.reachable,
             faulty: self.faulty,
             engine: self.engine,
-            capabilities: capabilities.map(Arc::new),
             ..Default::default()
         }
     }

@@ -243,8 +243,8 @@ fn chunk(index: u64, bytes: usize) -> Option<Message> {
 #[derive(Default)]
 struct FakeNodes {
     is_migration_over: bool,
-    /// The feature level that a leader needs.
-    feature_level: u32,
+    /// Whether the cluster uses a feature that Docker Engines lack.
+    has_obstacle: bool,
     removed_newcomers: Vec<String>,
 }
 
@@ -257,9 +257,9 @@ impl admission::Nodes for Watched<FakeNodes> {
         self.with(|nodes| !nodes.is_migration_over)
     }
 
-    fn obstacle(&self, feature_level: u32) -> Option<String> {
-        let needed = self.with(|nodes| nodes.feature_level);
-        (feature_level < needed).then(|| "a feature is in use".into())
+    fn obstacle_to_engine(&self) -> Option<String> {
+        let has_obstacle = self.with(|nodes| nodes.has_obstacle);
+        has_obstacle.then(|| "a feature is in use".into())
     }
 
     fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()> {
@@ -1064,26 +1064,21 @@ async fn every_call_from_another_epoch_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn only_a_member_may_join_without_a_feature_that_is_in_use() {
+async fn feature_that_engines_lack_keeps_out_only_them() {
     let server = serve_with(leader().await, /* allow_engines */ true).await;
     let member = &server.node.member;
-    let require = |level| server.nodes.with(|nodes| nodes.feature_level = level);
+    server.nodes.with(|nodes| nodes.has_obstacle = true);
 
     // `FakeDialBack` finds a Docker Engine on port 2.
-    require(handshake::FEATURE_LEVEL + 1);
-    for addr in ["10.0.0.2:2377", "10.0.0.2:2"] {
-        let error = server.join(addr).await.unwrap_err();
-        assert!(error.message().ends_with("a feature is in use"), "{error}");
-        assert!(error.metadata().contains_key(METADATA_NO_RETRY));
-    }
+    let error = server.join("10.0.0.2:2").await.unwrap_err();
+    assert!(error.message().ends_with("a feature is in use"), "{error}");
+    assert!(error.metadata().contains_key(METADATA_NO_RETRY));
     assert_eq!(member.configuration().len(), 1);
 
-    require(handshake::FEATURE_LEVEL);
     let raft_id = server.join("10.0.0.2:2377").await.unwrap();
     assert!(member.configuration().is_learner(raft_id));
 
-    // Nor does the short tick of port 3 keep a member out.
-    require(handshake::FEATURE_LEVEL + 1);
+    // The short tick of port 3 does not keep a member out.
     server.join("10.0.0.2:3").await.unwrap();
     assert!(member.configuration().is_removed(raft_id));
     member.stop().await.unwrap();

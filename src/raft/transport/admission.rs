@@ -211,9 +211,8 @@ pub(crate) trait Nodes: Send + Sync {
     /// Returns true while a migration from or to Docker Engine managers is under way.
     fn is_migrating(&self) -> bool;
 
-    /// Returns the harm that a leader with this feature level would do now, with its remedy. A
-    /// Docker Engine has level 0.
-    fn obstacle(&self, feature_level: u32) -> Option<String>;
+    /// Returns the harm that a Docker Engine would do now as the leader, with its remedy.
+    fn obstacle_to_engine(&self) -> Option<String>;
 
     /// Removes a node if it has only just joined with a token. Logs a failure.
     fn remove_newcomer<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, ()>;
@@ -289,16 +288,13 @@ impl MembershipService {
 
         let existing = self.members_of(node_id);
         // Any member may become leader. An Engine that is not allowed gets another error later.
-        let feature_level = match &capabilities {
-            Some(joiner) => Some(joiner.feature_level),
-            None => self.admits_engines().then_some(0),
-        };
-        if let Some(feature_level) = feature_level
+        if capabilities.is_none()
+            && self.admits_engines()
             && existing.is_empty()
-            && let Some(obstacle) = self.nodes.obstacle(feature_level)
+            && let Some(obstacle) = self.nodes.obstacle_to_engine()
         {
             return Err(permanent_rejection(format!(
-                "cannot add a Docker Engine or an earlier version as a manager: {obstacle}"
+                "cannot add a Docker Engine as a manager: {obstacle}"
             )));
         }
 

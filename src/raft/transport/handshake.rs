@@ -28,17 +28,9 @@ use crate::raft::membership::start_mode::OpaquePeer;
 pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
 /// The feature level of this version. It rises with features that all managers must support.
-pub(crate) const FEATURE_LEVEL: u32 = FEATURE_LEVEL_TRIM;
-/// The feature level of version 0.7, which fills in `{{secret "db" | trim}}`.
-pub(crate) const FEATURE_LEVEL_TRIM: u32 = 6;
-/// The feature level of version 0.6, which honours `swarmmanager.pull-first`.
-pub(crate) const FEATURE_LEVEL_PULL_FIRST: u32 = 5;
-/// The feature level of secrets and node labels in environment variables.
-pub(crate) const FEATURE_LEVEL_LOOKUPS: u32 = 5;
-/// The feature level of version 0.5, which honours `swarmmanager.max-unavailable`.
-pub(crate) const FEATURE_LEVEL_BUDGET: u32 = 4;
-/// The feature level of the pause after a restore, and of placeholders.
-pub(crate) const FEATURE_LEVEL_RESTORE: u32 = 4;
+///
+/// A leader of the previous version reads it, and admits no manager with a lower one.
+pub(crate) const FEATURE_LEVEL: u32 = 6;
 /// The feature level that every version supports.
 pub(crate) const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.

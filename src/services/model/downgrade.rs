@@ -3,20 +3,12 @@
 //!
 //! That version opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
-//!
-//! This module also has the obstacles that keep a still older manager, or a Docker Engine, from
-//! joining.
 
-use std::sync::Arc;
-
-use crate::api::admin::RestorePhase;
 use crate::api::labels::{AFFINITY_LABEL, PREFIX};
 use crate::api::naming::{is_directory, node_display_name};
 use crate::api::task;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, Node, Service};
-use crate::services::model::restore;
-use crate::services::model::variables::Syntax;
 use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::decision::Home;
 use crate::services::model::volumes::spec::{Affinity, Replica, is_database, names_node};
@@ -28,80 +20,6 @@ const PREVIOUS_LABELS: &str = "after down-node-retention drain-deadline failed-t
     heartbeat-grace history-bytes history-retention history-secret-retention history-specs \
     immutable-stack-data max-replicas max-unavailable pull-first release-command release-of \
     restart-delay-max run-deadline schedule stopped update-deadline volume-affinity";
-
-/// A reason why a manager that knows nothing of restores must not join yet. As the leader, a Docker
-/// Engine or a version before 0.5 would delete containers or split the overlays.
-pub(crate) enum UnfinishedRestore {
-    /// The cluster has not finished resuming.
-    Pause,
-    /// The node keeps containers that the backup lacked.
-    Placeholders(Arc<Node>),
-    /// The node has yet to report its tasks, or to receive the new network keys.
-    NotCaughtUp(Arc<Node>),
-}
-
-/// Returns what remains to be done after a restore, with at most one entry for each node.
-pub(crate) fn unfinished_restore(view: &ReadTx) -> Result<Vec<UnfinishedRestore>, StoreError> {
-    let mut found = Vec::new();
-    if restore::phase(view)? != RestorePhase::Running {
-        found.push(UnfinishedRestore::Pause);
-    }
-
-    for restored in restore::nodes(view)? {
-        let Some(node) = view.get::<Node>(&restored.node_id)? else {
-            continue;
-        };
-        if !restored.placeholders.is_empty() {
-            found.push(UnfinishedRestore::Placeholders(node));
-        } else if !restored.has_reported || !restored.has_keys {
-            found.push(UnfinishedRestore::NotCaughtUp(node));
-        }
-    }
-    Ok(found)
-}
-
-/// Returns a sentence for each entry of [`unfinished_restore`], with its remedy.
-pub(crate) fn restore_obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
-    let describe = |part: UnfinishedRestore| match part {
-        UnfinishedRestore::Pause => {
-            String::from("the pause after the restore would end; run `swarmctl cluster resume`")
-        }
-        UnfinishedRestore::Placeholders(node) => format!(
-            "node {} would delete the containers that the backup lacked; save their data, and run \
-             `swarmctl cluster remove-placeholders`",
-            node_display_name(&node)
-        ),
-        UnfinishedRestore::NotCaughtUp(node) => format!(
-            "node {} has not caught up with the restore, and could lose containers and its overlay \
-             networks; wait until it has been connected for a minute, or remove it",
-            node_display_name(&node)
-        ),
-    };
-    Ok(unfinished_restore(view)?
-        .into_iter()
-        .map(describe)
-        .collect())
-}
-
-/// Returns a sentence for each service whose tasks could not start under a leader that does not
-/// know `syntax`, with its remedy.
-pub(crate) fn variable_obstacles(view: &ReadTx, syntax: Syntax) -> Result<Vec<String>, StoreError> {
-    let change = match syntax {
-        Syntax::Lookup => "without those templates",
-        Syntax::Trim => "without `| trim` and with a secret that has no final newline",
-    };
-
-    let mut found = Vec::new();
-    for name in syntax.users(view)? {
-        found.push(format!(
-            "service {name} has {syntax} in a variable of its spec, its previous spec or a task, \
-             and such a task could not start; deploy it {change}, wait for the update, and replace \
-             its previous spec with `docker service update --label-add downgrade=$(date +%s) \
-             {name}`"
-        ));
-    }
-    Ok(found)
-}
 
 /// Returns a sentence for each obstacle to a downgrade, with its remedy.
 pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {

@@ -10,6 +10,7 @@ pub mod csi;
 pub(crate) mod downgrade;
 pub(crate) mod drain;
 pub(crate) mod engine_key;
+pub(crate) mod engine_leader;
 pub mod facts;
 pub mod filters;
 pub mod history;

@@ -19,7 +19,6 @@ use crate::api::types::{
     ContainerSpec, Node, Secret, SecretReference, Service, ServiceSpec, Task, TaskSpec,
 };
 use crate::identity::auth::audit::warn_limited;
-use crate::raft::transport::handshake::{FEATURE_LEVEL_LOOKUPS, FEATURE_LEVEL_TRIM};
 use crate::storage::{By, ReadTx, Source, StoreError};
 
 /// Maximum size of `NAME=VALUE`. Linux starts no program with a longer one (`MAX_ARG_STRLEN`).
@@ -75,73 +74,31 @@ pub(crate) fn with_lookup(entry: &str) -> Option<(&str, &str)> {
 
 /// Returns true if the spec has a variable that the dispatcher must fill in.
 pub(crate) fn has_lookups(spec: &TaskSpec) -> bool {
-    Syntax::Lookup.first_variable(spec).is_some()
+    first_lookup(spec).is_some()
 }
 
-/// A kind of template that older managers cannot fill in. As the leader, such a manager could stop
-/// the tasks that have the template, but not start them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
-pub(crate) enum Syntax {
-    /// Any template that inserts a secret or a node's label or address, with or without `trim`.
-    #[strum(to_string = "a secret or a node's label or address")]
-    Lookup,
-    #[strum(to_string = "a secret with `| trim`")]
-    Trim,
+/// Returns the name of the first environment variable that the dispatcher must fill in.
+pub(crate) fn first_lookup(spec: &TaskSpec) -> Option<&str> {
+    lookup_variables(spec).next().map(|(name, _)| name)
 }
 
-impl Syntax {
-    /// All kinds of template, in the order of their introduction. Each is a superset of the next.
-    pub(crate) const ALL: [Syntax; 2] = [Syntax::Lookup, Syntax::Trim];
-
-    /// Returns the lowest feature level of a manager that fills in this kind of template.
-    pub(crate) fn feature_level(self) -> u32 {
-        match self {
-            Syntax::Lookup => FEATURE_LEVEL_LOOKUPS,
-            Syntax::Trim => FEATURE_LEVEL_TRIM,
+/// Returns the names of the services that have such a variable in their spec, their previous spec,
+/// or a task that has not ended. Reads every live task.
+pub(crate) fn lookup_users(view: &ReadTx) -> Result<BTreeSet<String>, StoreError> {
+    let mut names = BTreeSet::new();
+    view.each::<Service>(By::All, |service| {
+        if has_lookups(service.spec().task()) || has_lookups(service.previous_spec().task()) {
+            names.insert(service.spec().annotations().name.clone());
         }
-    }
+    })?;
 
-    /// Returns the templates that a manager with this feature level cannot fill in, if any.
-    pub(crate) fn unknown_at(feature_level: u32) -> Option<Syntax> {
-        Syntax::ALL
-            .into_iter()
-            .find(|syntax| feature_level < syntax.feature_level())
-    }
-
-    /// Returns the name of the first environment variable that uses this kind of template.
-    pub(crate) fn first_variable(self, spec: &TaskSpec) -> Option<&str> {
-        let (name, _) = lookup_variables(spec).find(|(_, value)| match self {
-            Syntax::Lookup => true,
-            Syntax::Trim => parts(value).any(|part| matches!(part, Part::TrimmedSecret(_))),
-        })?;
-        Some(name)
-    }
-
-    /// Returns true if a service's spec has such a template, or would have after a rollback.
-    pub(crate) fn is_used_by(self, service: &Service) -> bool {
-        [service.spec(), service.previous_spec()]
-            .iter()
-            .any(|spec| self.first_variable(spec.task()).is_some())
-    }
-
-    /// Returns the names of the services that have such a template in their spec, their previous
-    /// spec, or a task that has not ended. Reads every live task.
-    pub(crate) fn users(self, view: &ReadTx) -> Result<BTreeSet<String>, StoreError> {
-        let mut names = BTreeSet::new();
-        view.each::<Service>(By::All, |service| {
-            if self.is_used_by(service) {
-                names.insert(service.spec().annotations().name.clone());
-            }
-        })?;
-
-        let is_live = |_: i32, observed: i32| observed <= RUNNING;
-        view.each_task_in_states(is_live, |task| {
-            if self.first_variable(task.spec()).is_some() {
-                names.insert(task.service_annotations().name.clone());
-            }
-        })?;
-        Ok(names)
-    }
+    let is_live = |_: i32, observed: i32| observed <= RUNNING;
+    view.each_task_in_states(is_live, |task| {
+        if has_lookups(task.spec()) {
+            names.insert(task.service_annotations().name.clone());
+        }
+    })?;
+    Ok(names)
 }
 
 /// Iterates over the name and value of each environment variable that the manager must fill in.

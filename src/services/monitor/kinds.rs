@@ -210,8 +210,8 @@ pub(super) enum Kind {
     /// and start them without their data.
     #[strum(serialize = "volume_unprotected")]
     EngineManager,
-    /// Warning. A Docker manager or an older `swarmd` would ignore a feature that a service uses:
-    /// stopping, dependencies, a release command, a disruption budget or a template in a variable.
+    /// Warning. A Docker manager would ignore a feature that a service uses: stopping, dependencies,
+    /// a release command or a disruption budget.
     LabelsIgnored,
     /// Warning. A replica has exited three times in a row. The finding ends once the replica has
     /// run for twice as long as last time, but at least one minute and at most five. Exits with

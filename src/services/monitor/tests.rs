@@ -604,37 +604,6 @@ fn missing_budget_is_reported() {
 }
 
 #[test]
-fn manager_that_fills_in_no_variables_is_reported() {
-    use crate::api::types::{ContainerSpec, task_spec::Runtime};
-    for (level, variable, expected) in [
-        (4, "RACK={{.Node.Labels.rack}}", true),
-        (5, "RACK={{.Node.Labels.rack}}", false),
-        (5, "PASSWORD={{secret `db` | trim}}", true),
-        (6, "PASSWORD={{secret `db` | trim}}", false),
-    ] {
-        findings(|facts| {
-            facts.local.status.members[1].feature_level = level;
-            let mut web = ServiceFacts::default();
-            let spec = Arc::make_mut(&mut web.service).spec.get_or_insert_default();
-            spec.annotations.get_or_insert_default().name = "web".to_owned();
-            spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
-                env: vec![variable.to_owned()],
-                ..Default::default()
-            }));
-            facts.workload = Arc::new(WorkloadFacts {
-                services: [("web".to_owned(), web)].into(),
-                ..Default::default()
-            });
-            let found = checks::diagnose(facts);
-            assert_eq!(
-                found.iter().any(|it| it.check == "labels_ignored"),
-                expected
-            );
-        });
-    }
-}
-
-#[test]
 fn nearly_full_network_is_reported() {
     let with_free = |free| {
         findings(|facts| {

@@ -522,14 +522,8 @@ fn restored_manager_that_crashes_before_the_pause_still_pauses() {
         node.kill();
     }
 
-    // A leader of version 0.4 would ignore the pause.
+    // A manager may join during the pause.
     node.start_and_wait_ready();
-    let (address, token) = (node.remote(), node.token("manager"));
-    let mut old = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
-    old.env
-        .push(("SWARM_TEST_RELEASE".into(), "0.4.0:3".into()));
-    old.spawn();
-    old.wait_line("the pause after the restore would end");
     crate::harness::members::start_joiner(&node, "manager", &[]);
 }
 

@@ -330,19 +330,9 @@ impl Client {
         let mut client = self
             .migration()?
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
-        match client
-            .list_revert_obstacles(ListRevertObstaclesRequest {})
-            .await
-        {
-            // Version 0.8 relies on its own `swarmctl` for some of the checks.
-            Err(status) if status.code() == Code::Unimplemented => Ok(vec![RevertObstacle {
-                problem: "swarmd is older than swarmctl, and cannot check a revert on".into(),
-                objects: vec!["this host".into()],
-                remedy: "Run `systemctl restart swarmd` to start the installed version.".into(),
-                is_temporary: false,
-            }]),
-            response => Ok(response?.into_inner().obstacles),
-        }
+        let request = ListRevertObstaclesRequest {};
+        let response = client.list_revert_obstacles(request).await?;
+        Ok(response.into_inner().obstacles)
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail, ensure};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 use super::docker::{DeployArgs, DockerCli};
 use crate::context::{Context, RESPONSE_BYTES_MAX};
@@ -147,16 +147,11 @@ impl Session {
 
         let mut client =
             PlansClient::new(context.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        match client.plan(ReceiverStream::new(queue)).await {
-            Ok(response) => Ok(Session {
-                requests,
-                responses: response.into_inner(),
-            }),
-            Err(status) if status.code() == Code::Unimplemented => {
-                bail!("cannot make a plan: this manager runs an older version; upgrade it first")
-            }
-            Err(status) => Err(status.into()),
-        }
+        let response = client.plan(ReceiverStream::new(queue)).await?;
+        Ok(Session {
+            requests,
+            responses: response.into_inner(),
+        })
     }
 
     async fn report_command_exit(&mut self) {

@@ -239,8 +239,6 @@ pub enum ManagerRemedy {
     ReplaceRootKey,
     #[strum(to_string = "finish the migration with `swarmctl migrate`")]
     FinishMigration,
-    #[strum(to_string = "upgrade the package `swarmd` there")]
-    Upgrade,
     #[strum(to_string = "fix the others, then run `swarmctl doctor` again")]
     FixOthers,
 }

@@ -70,7 +70,6 @@ fn run_all(facts: &Facts) -> Checks<'_> {
     settings::check_ignored_labels(&mut checks);
     resources::check_cluster_volumes(&mut checks);
     settings::check_defaults(&mut checks);
-    settings::check_variables(&mut checks);
     settings::check_budgets(&mut checks);
     settings::check_socket_mounts(&mut checks);
 

@@ -7,7 +7,6 @@ use crate::api::task::replicas;
 use crate::api::{release, stack};
 use crate::services::model::budget;
 use crate::services::model::remedy::{ManagerRemedy, Remedy, TaskRemedy};
-use crate::services::model::variables;
 use crate::services::monitor::kinds::Kind;
 use crate::services::monitor::workload::ServiceFacts;
 
@@ -74,32 +73,6 @@ pub(super) fn check_defaults(checks: &mut Checks<'_>) {
             format!("these services stay down while the node with their volume is: {names}");
         let fix = [Remedy::ChooseAffinity];
         checks.add(Kind::VolumeUnlabelled, Note, CLUSTER, message, fix);
-    }
-}
-
-/// Reports each manager that is too old for the variables of a service.
-pub(super) fn check_variables(checks: &mut Checks<'_>) {
-    let facts = checks.facts;
-    for member in &facts.raft_status().members {
-        // The level is 0 until a manager has been reached.
-        if member.feature_level == 0 {
-            continue;
-        }
-        let Some(syntax) = variables::Syntax::unknown_at(member.feature_level) else {
-            continue;
-        };
-
-        let services = facts.workload.services.values();
-        let names = format_names(services.filter(|service| syntax.is_used_by(&service.service)));
-        if !names.is_empty() {
-            let name = &member.name;
-            let message = format!(
-                "if manager {name} leads, no task starts that has {syntax} in a variable, \
-                 as in: {names}"
-            );
-            let fix = [ManagerRemedy::Upgrade];
-            checks.add(Kind::LabelsIgnored, Warning, name, message, fix);
-        }
     }
 }
 

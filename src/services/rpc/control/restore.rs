@@ -9,7 +9,6 @@ use crate::api::admin::restore_server::Restore;
 use crate::api::admin::*;
 use crate::api::naming::node_display_name;
 use crate::api::types::Node;
-use crate::services::model::variables::Syntax;
 use crate::services::model::{downgrade, restore};
 use crate::storage::Tx;
 
@@ -101,11 +100,9 @@ impl Restore for ControlService {
         _request: Request<CheckDowngradeRequest>,
     ) -> Result<Response<CheckDowngradeResponse>, Status> {
         let response = self.list(|view| {
-            let lookup_users = Syntax::Lookup.users(view)?;
             Ok(CheckDowngradeResponse {
                 release: PREVIOUS_VERSION.to_owned(),
                 obstacles: downgrade::obstacles(view)?,
-                services_with_lookups: lookup_users.into_iter().collect(),
             })
         });
         Ok(response.await?)

@@ -11,8 +11,8 @@ use crate::api::naming::node_display_name;
 use crate::api::release;
 use crate::api::types::{Cluster, Service, node_status};
 use crate::identity::keys::ca_key;
-use crate::services::model::downgrade::{self, UnfinishedRestore};
-use crate::services::model::variables::Syntax;
+use crate::services::model::engine_leader::{self, UnfinishedRestore};
+use crate::services::model::variables;
 use crate::services::model::volumes::awaited;
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{By, ReadTx, StoreError};
@@ -62,7 +62,7 @@ fn of_restore(view: &ReadTx) -> Result<Vec<RevertObstacle>, StoreError> {
     let mut with_placeholders = Vec::new();
     let mut connected = Vec::new();
     let mut absent = Vec::new();
-    for part in downgrade::unfinished_restore(view)? {
+    for part in engine_leader::unfinished_restore(view)? {
         match part {
             UnfinishedRestore::Pause => {
                 let clusters = view.find::<Cluster>(By::All)?;
@@ -151,7 +151,7 @@ fn of_services(view: &ReadTx) -> Result<Vec<RevertObstacle>, StoreError> {
         ),
         obstacle(
             "Engines would not fill in secrets and node labels in the variables of services",
-            Vec::from_iter(Syntax::Lookup.users(view)?),
+            Vec::from_iter(variables::lookup_users(view)?),
             "Deploy each without those templates, and wait for the update. Then replace its \
              previous spec with `docker service update --label-add revert=$(date +%s) SERVICE`.",
         ),

@@ -11,7 +11,7 @@
 //! | `backup report` | prints the phase, the differences and doctor's findings about them |
 //! | `backup redeploy` | deploys the specs that the lost cluster had |
 //! | `backup resume`, `remove-placeholders`, `check-downgrade` | as in `swarmctl cluster` |
-//! | `backup check-join` | prints what would keep out a manager that lacks restores, and one that lacks `trim` |
+//! | `backup check-join` | prints what would keep out a Docker Engine as a manager |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,8 +31,7 @@ use crate::api::admin::{
 use crate::api::time;
 use crate::api::types::ServiceSpec;
 use crate::cli::restore::describe;
-use crate::services::model::downgrade::{restore_obstacles, variable_obstacles};
-use crate::services::model::variables::Syntax;
+use crate::services::model::engine_leader;
 use crate::services::monitor::diagnose_store;
 
 /// The files that outlive the managers.
@@ -166,9 +165,7 @@ async fn run_verb(sim: &mut Simulation, verb: &str) -> ScriptResult<String> {
                 .await?;
         }
         "check-join" => {
-            let store = &sim.managers.store;
-            let mut obstacles = store.view(restore_obstacles)?;
-            obstacles.extend(store.view(|view| variable_obstacles(view, Syntax::Trim))?);
+            let obstacles = sim.managers.store.view(engine_leader::obstacles)?;
             return Ok(obstacles.join("\n"));
         }
         "check-downgrade" => {

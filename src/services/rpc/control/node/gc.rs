@@ -24,12 +24,10 @@ use crate::api::types::node_status::State;
 use crate::api::types::{Cluster, Node, NodeRole, Task, TaskState};
 use crate::api::{pair, time};
 use crate::raft::transport::admission;
-use crate::raft::transport::handshake::FEATURE_LEVEL_RESTORE;
 use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members::{self, Group};
 use crate::services::model::cluster::default_cluster;
-use crate::services::model::downgrade;
-use crate::services::model::variables::Syntax;
+use crate::services::model::engine_leader;
 use crate::services::rpc::control::ControlService;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Store, Tx};
@@ -114,17 +112,8 @@ impl admission::Nodes for ControlService {
         managers.is_ok_and(|managers| members::is_migrating(&managers, &members))
     }
 
-    fn obstacle(&self, feature_level: u32) -> Option<String> {
-        let obstacles = self.store.view(|view| -> ControlResult<Vec<String>> {
-            let mut found = Vec::new();
-            if feature_level < FEATURE_LEVEL_RESTORE {
-                found.extend(downgrade::restore_obstacles(view)?);
-            }
-            if let Some(syntax) = Syntax::unknown_at(feature_level) {
-                found.extend(downgrade::variable_obstacles(view, syntax)?);
-            }
-            Ok(found)
-        });
+    fn obstacle_to_engine(&self) -> Option<String> {
+        let obstacles = self.store.view(engine_leader::obstacles);
         obstacles.map_or_else(|error| Some(error.to_string()), |all| all.first().cloned())
     }
 

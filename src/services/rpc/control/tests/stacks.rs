@@ -392,16 +392,7 @@ async fn budget_is_refused_where_it_cannot_work() {
         let status = env.try_create(ServiceSpec { mode, ..spec("1") }).await;
         assert!(status.contains(expected), "{status}");
     }
-    for (feature_level, expected) in [(3, "runs an older version"), (4, "OK")] {
-        let mut peer = member(2, "n2", true);
-        peer.capabilities = Some(Arc::new(crate::api::admin::CapabilitiesResponse {
-            feature_level,
-            ..Default::default()
-        }));
-        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
-        let status = env.try_create(spec("1")).await;
-        assert!(status.contains(expected), "{status}");
-    }
+    assert_eq!(env.try_create(spec("1")).await, "OK");
 }
 
 #[tokio::test]
@@ -417,16 +408,7 @@ async fn pull_first_is_refused_where_it_cannot_work() {
         })
         .await;
     assert!(status.contains("on a job"), "{status}");
-    for (feature_level, expected) in [(4, "runs an older version"), (5, "OK")] {
-        let mut peer = member(2, "n2", true);
-        peer.capabilities = Some(Arc::new(crate::api::admin::CapabilitiesResponse {
-            feature_level,
-            ..Default::default()
-        }));
-        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
-        let status = env.try_create(spec("false")).await;
-        assert!(status.contains(expected), "{status}");
-    }
+    assert_eq!(env.try_create(spec("false")).await, "OK");
 }
 
 #[tokio::test]
@@ -451,8 +433,9 @@ async fn labels_are_refused_while_a_manager_would_ignore_them() {
         (RELEASE_COMMAND_LABEL, "migrate"),
         (STOPPED_LABEL, "true"),
         (MAX_UNAVAILABLE_LABEL, "1"),
+        (PULL_FIRST_LABEL, "false"),
     ] {
-        for (version, expected) in [("28.5.2", "is a Docker Engine"), ("swarmd/0.4.0", "OK")] {
+        for (version, expected) in [("28.5.2", "is a Docker Engine"), ("swarmd/0.9.0", "OK")] {
             let env = Fixture::new();
             let mut peer = node("n2", NodeRole::Manager, node_status::State::Ready);
             let engine = peer

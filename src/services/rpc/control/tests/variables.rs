@@ -1,15 +1,12 @@
 //! Secrets and node labels in environment variables: what is refused, and what a node receives.
 
 use super::*;
-use crate::api::admin::CapabilitiesResponse;
 use crate::api::labels::RELEASE_COMMAND_LABEL;
 use crate::api::naming::STACK_LABEL;
 use crate::api::template::{Context, Expander};
 use crate::api::warnings;
 use crate::raft::transport::admission;
-use crate::services::model::downgrade;
 use crate::services::model::variables;
-use crate::services::model::variables::Syntax;
 
 const PASSWORD: &str = r#"PASSWORD={{secret "db"}}"#;
 const TRIMMED: &str = r#"PASSWORD={{secret "db" | trim}}"#;
@@ -327,24 +324,20 @@ async fn rotation_to_a_secret_that_no_variable_can_hold_changes_nothing() {
 }
 
 #[tokio::test]
-async fn lookups_and_older_managers_exclude_each_other() {
+async fn lookups_and_engine_managers_exclude_each_other() {
     let env = Fixture::new();
     env.put([stack_secret("good", b"hunter2")]).await;
-    let may_join = |level: u32| admission::Nodes::obstacle(&env.control, level).is_none();
-    let admitted_levels = || Vec::from_iter([0, 4, 5].into_iter().filter(|it| may_join(*it)));
-    assert_eq!(admitted_levels(), [0, 4, 5]);
-    for (feature_level, expected) in [(0, "is a Docker Engine"), (4, "older version"), (5, "OK")] {
+    let engine_may_join = || admission::Nodes::obstacle_to_engine(&env.control).is_none();
+    assert!(engine_may_join());
+
+    for (is_engine, expected) in [(true, "is a Docker Engine"), (false, "OK")] {
         let mut peer = member(2, "n2", true);
-        peer.engine = feature_level == 0;
-        peer.capabilities = Some(Arc::new(CapabilitiesResponse {
-            feature_level,
-            ..Default::default()
-        }));
+        peer.engine = is_engine;
         *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
         let status = env.try_create(with_variable("web", "good", PASSWORD)).await;
         assert!(status.contains(expected), "{status}");
     }
-    assert_eq!(admitted_levels(), [5]);
+    assert!(!engine_may_join());
 }
 
 #[tokio::test]
@@ -393,43 +386,5 @@ async fn final_newline_is_trimmed_on_request_and_otherwise_gets_a_warning() {
         let text = warnings::read(response.unwrap().metadata()).concat();
         assert_eq!(text.contains(r#"{{secret "db" | trim}}"#), warns, "{text}");
         assert!(!text.contains("hunter"), "{text}");
-    }
-}
-
-#[tokio::test]
-async fn trim_and_managers_of_version_0_6_exclude_each_other() {
-    let env = Fixture::new();
-    env.put([stack_secret("good", b"hunter2")]).await;
-    let id = env.create(with_variable("web", "good", PASSWORD)).await.id;
-
-    for (feature_level, variable, expected, obstacle_count) in
-        [(5, TRIMMED, "older version", 0), (6, TRIMMED, "OK", 1)]
-    {
-        let mut peer = member(2, "n2", true);
-        peer.capabilities = Some(Arc::new(CapabilitiesResponse {
-            feature_level,
-            ..Default::default()
-        }));
-        *env.group.members.lock() = Some(vec![member(1, "n1", true), peer]);
-
-        let request = Request::new(UpdateServiceRequest {
-            service_id: id.clone(),
-            service_version: env.get::<Service>(&id).unwrap().meta().version,
-            spec: Some(with_variable("web", "good", variable)),
-            ..Default::default()
-        });
-        let status = status_text(&Control::update_service(&env.control, request).await);
-        assert!(status.contains(expected), "{status}");
-
-        let obstacles = env
-            .store
-            .view(|view| downgrade::variable_obstacles(view, Syntax::Trim))
-            .unwrap();
-        assert_eq!(obstacles.len(), obstacle_count, "{obstacles:?}");
-        assert_eq!(
-            admission::Nodes::obstacle(&env.control, 5).as_ref(),
-            obstacles.first()
-        );
-        assert_eq!(admission::Nodes::obstacle(&env.control, 6), None);
     }
 }
