@@ -2,8 +2,9 @@
 //!
 //! That crate would compile its 340 source files one by one, and header parsing dominates. Merged
 //! into a few translation units, as in RocksDB's own unity build, they compile several times
-//! faster. So `.cargo/config.toml` has the crate only generate the bindings. A build that
-//! does not read that file, such as `cargo install --git`, uses the library that the crate links.
+//! faster. So `.cargo/config.toml` has the crate only generate the bindings. In a build that does
+//! not read that file, such as `cargo install --git`, the crate compiles its library too. Ours is
+//! linked whole and ahead of it, so that every program has our patch and our compression settings.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
@@ -41,9 +42,8 @@ const HOT_SOURCES: [&str; 22] = [
 const HOT_UNITS: usize = 2;
 const COLD_UNITS: usize = 4;
 
-/// The `ROCKSDB_LIB_DIR` of `.cargo/config.toml`, with which `librocksdb-sys` provides no library.
-const PLACEHOLDER_LIB_DIR: &str = "/nonexistent";
-
+const LIBRARY: &str = "patched_rocksdb";
+const EMPTY_ARCHIVE: &str = "!<arch>\n";
 const PATCHED_LOG_READER: &str = "patched_log_reader.cc";
 
 /// The macros that RocksDB's own build defines for Linux with LZ4 and without assertions.
@@ -61,49 +61,42 @@ const DEFINES: [&str; 11] = [
     "ROCKSDB_SCHED_GETCPU_PRESENT",
 ];
 
-/// Tells Cargo to link our build of RocksDB, unless `librocksdb-sys` already links one.
+/// Tells Cargo to link our build of RocksDB.
 pub fn link() {
-    link_table_verifier();
-    if sys_crate_provides_library() {
-        println!(
-            "cargo:warning=linking a RocksDB without the log reader patch: a corrupt manifest or \
-             WAL can make a start hang. To get the patch, build with \
-             ROCKSDB_LIB_DIR={PLACEHOLDER_LIB_DIR} and without ROCKSDB_COMPILE"
-        );
-        return;
-    }
-    let dir = ensure_archive();
-    println!("cargo:rustc-link-search=native={}", dir.display());
-    println!("cargo:rustc-link-lib=static:-bundle=rocksdb");
-}
-
-/// Returns whether `librocksdb-sys` compiles the stock sources or links a system library.
-fn sys_crate_provides_library() -> bool {
-    let is_forced = setting("ROCKSDB_COMPILE")
-        .is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
-    is_forced || setting("ROCKSDB_LIB_DIR").as_deref() != Some(PLACEHOLDER_LIB_DIR)
-}
-
-/// Compiles `librocksdb.a` if necessary, and returns its directory.
-///
-/// The archive is kept with the output of `librocksdb-sys`, which is specific to the RocksDB
-/// version, target and profile. Changes to this package then do not rebuild it.
-fn ensure_archive() -> PathBuf {
     let root = path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
-    let build = configure(&root);
-    let dir = path_from_env("DEP_ROCKSDB_OUT_DIR").join(fingerprint(&build));
-    let archive = dir.join("librocksdb.a");
-    if !archive.exists() {
-        let build_dir = path_from_env("OUT_DIR").join("rocksdb");
-        compile(build, &root, &build_dir);
-        fs::create_dir_all(&dir).expect("writable target directory");
-        fs::rename(build_dir.join("librocksdb.a"), archive).expect("writable target directory");
-        fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
+    link_table_verifier(&root);
+
+    let dir = ensure_archive(&root);
+    println!("cargo:rustc-link-search=native={}", dir.display());
+    println!("cargo:rustc-link-lib=static:-bundle,+whole-archive={LIBRARY}");
+}
+
+/// Compiles the library if necessary, and returns its directory.
+///
+/// That is beside the directories of the build scripts, so that neither a change to this package
+/// nor other flags for rustc rebuild it.
+fn ensure_archive(root: &Path) -> PathBuf {
+    let out_dir = path_from_env("OUT_DIR");
+    let build = configure(root);
+    let scripts_dir = out_dir.ancestors().nth(2).expect("OUT_DIR has parents");
+    let dir = scripts_dir.join(format!("{LIBRARY}-{}", fingerprint(&build)));
+    let archive = format!("lib{LIBRARY}.a");
+    if dir.join(&archive).exists() {
+        return dir;
     }
+
+    let build_dir = out_dir.join("rocksdb");
+    compile(build, root, &build_dir);
+
+    fs::create_dir_all(&dir).expect("writable target directory");
+    // `librocksdb-sys` asks the linker for this library if it compiles none.
+    fs::write(dir.join("librocksdb.a"), EMPTY_ARCHIVE).expect("writable target directory");
+    fs::rename(build_dir.join(&archive), dir.join(&archive)).expect("writable target directory");
+    fs::remove_dir_all(build_dir).expect("writable OUT_DIR");
     dir
 }
 
-/// Returns a hash of this file, the compiler's version and its flags.
+/// Returns a hash of this file, the compiler's version and its flags, which name the sources.
 fn fingerprint(build: &cc::Build) -> String {
     let compiler = build.get_compiler();
     let version = compiler.to_command().arg("--version").output();
@@ -115,14 +108,12 @@ fn fingerprint(build: &cc::Build) -> String {
 }
 
 /// Compiles and links the one RocksDB call that its C API lacks.
-fn link_table_verifier() {
+fn link_table_verifier(root: &Path) {
     const SOURCE: &str = "build/verify_table.cc";
     println!("cargo:rerun-if-changed={SOURCE}");
-    // The headers from which `librocksdb-sys` generates its bindings.
-    let headers = setting("ROCKSDB_INCLUDE_DIR").unwrap_or_else(|| "rocksdb/include".to_owned());
     cc::Build::new()
         .file(SOURCE)
-        .include(path_from_env("DEP_ROCKSDB_CARGO_MANIFEST_DIR").join(headers))
+        .include(root.join("rocksdb/include"))
         .cpp(true)
         .cpp_link_stdlib(None)
         .std("c++20")
@@ -147,7 +138,7 @@ fn patch_log_reader(root: &Path, build_dir: &Path) {
     fs::write(build_dir.join(PATCHED_LOG_READER), patched).expect("writable OUT_DIR");
 }
 
-/// Writes `librocksdb.a` to `build_dir`.
+/// Writes the library to `build_dir`.
 fn compile(mut build: cc::Build, root: &Path, build_dir: &Path) {
     fs::create_dir_all(build_dir).expect("writable OUT_DIR");
     patch_log_reader(root, build_dir);
@@ -157,7 +148,9 @@ fn compile(mut build: cc::Build, root: &Path, build_dir: &Path) {
         .split_whitespace()
         .filter(|file| *file != "util/build_version.cc")
         .partition(|file| HOT_SOURCES.iter().any(|prefix| file.starts_with(prefix)));
-    build.out_dir(build_dir);
+    build
+        .include(path_from_env("DEP_LZ4_INCLUDE"))
+        .out_dir(build_dir);
 
     let hot_objects = build
         .clone()
@@ -171,7 +164,7 @@ fn compile(mut build: cc::Build, root: &Path, build_dir: &Path) {
         .objects(hot_objects)
         .files(write_units(build_dir, "cold", &cold_sources, COLD_UNITS))
         .file(root.join("build_version.cc"))
-        .compile("rocksdb");
+        .compile(LIBRARY);
 }
 
 /// Writes `count` files to `build_dir` that together include all `sources`, and returns their paths.
@@ -213,7 +206,6 @@ fn configure(root: &Path) -> cc::Build {
         .include(root.join("rocksdb"))
         .include(root.join("rocksdb/include"))
         .include(root.join("rocksdb/third-party/gtest-1.8.1/fused-src"))
-        .include(path_from_env("DEP_LZ4_INCLUDE"))
         .cpp(true)
         .std("c++20")
         // Since GCC 13, other standard headers no longer include this.
@@ -221,6 +213,7 @@ fn configure(root: &Path) -> cc::Build {
         .flag("-w")
         .debug(false)
         .flags(hardware_crc_flags())
+        .inherit_rustflags(false)
         .cargo_metadata(false);
     build
 }
