@@ -344,19 +344,32 @@ fn prepare_checkpoint(
     Ok(db.files_to_back_up()?)
 }
 
-/// Rewrites the checkpoint's files of secrets and history. RocksDB keeps a deleted value until it
-/// compacts that file, and a backup holds the key to it. Skipped if that could leave less than
-/// `reserve_bytes` free.
+/// Rewrites the checkpoint's files if they hold a deleted or overwritten value that may be secret.
+/// RocksDB keeps such a value until it compacts that file, and a backup holds the key to it. Skipped
+/// if that could leave less than `reserve_bytes` free.
 fn drop_deleted_secrets(db: &Db, reserve_bytes: u64) -> Result<(), BackupError> {
-    let tables = db.table_files()?;
-    if let Err(error) = require_free(db.path(), reserve_bytes + object_bytes(&tables)) {
-        tracing::warn!(%error, "backup may hold remains of deleted secrets");
-        return Ok(());
-    }
+    // A rewrite for one table usually cleans the others too, so the likeliest comes first.
+    const TABLES: [Table; 5] = [
+        Table::Resource,
+        Table::Service,
+        Table::Cluster,
+        Table::Secret,
+        Table::Config,
+    ];
+    for table in TABLES {
+        let (start, end) = ([table as u8], [table as u8 + 1]);
+        if !db.has_dead_values(ColumnFamily::Obj, &start[..]..&end)? {
+            continue;
+        }
 
-    let start = [Table::Resource as u8];
-    let end = [Table::Secret as u8 + 1];
-    Ok(db.rewrite(ColumnFamily::Obj, &start[..]..&end[..])?)
+        let needed = reserve_bytes + object_bytes(&db.table_files()?);
+        if let Err(error) = require_free(db.path(), needed) {
+            tracing::warn!(%error, "backup may hold remains of deleted secrets");
+            return Ok(());
+        }
+        db.rewrite(ColumnFamily::Obj, &start[..]..&end)?;
+    }
+    Ok(())
 }
 
 /// Fails early if a backup of `bytes` cannot fit. Its checkpoint already exists.

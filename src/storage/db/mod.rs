@@ -18,6 +18,7 @@
 //! enabled only for indexes.
 
 pub(super) mod active;
+mod dead_values;
 mod error;
 mod lease;
 pub(super) mod manifest;
@@ -31,7 +32,6 @@ pub(super) mod view;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -558,21 +558,6 @@ impl Db {
                     .compact_range_cf_opt(self.family(family), unbounded, unbounded, &options);
             }
         }
-        Ok(())
-    }
-
-    /// Rewrites the files that hold a range of keys, without the deleted and overwritten values
-    /// that no view needs.
-    pub(super) fn rewrite(&self, family: ColumnFamily, keys: Range<&[u8]>) -> Result<(), DbError> {
-        self.flush()?;
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_cf_opt(
-            self.family(family),
-            Some(keys.start),
-            Some(keys.end),
-            &options,
-        );
         Ok(())
     }
 
