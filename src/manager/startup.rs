@@ -70,7 +70,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct StartedMember {
     pub member: Handle,
     pub store: Store,
-    /// The spool for snapshots from other members.
+    /// The receiver of snapshots from other members.
     pub incoming: Arc<Incoming>,
     pub directory: Arc<PeerDirectory>,
     pub fence: StoredFence,

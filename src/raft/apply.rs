@@ -14,7 +14,7 @@ use super::storage::{DiskError, UNKNOWN_OUTCOME, entry_memory_bytes};
 use crate::api::types::Cluster;
 use crate::storage::failure::{FailureKind, rocksdb_resumes_after};
 use crate::storage::log::{LogError, RaftLog};
-use crate::storage::snapshot::{Incoming, SnapshotError};
+use crate::storage::snapshot::Incoming;
 use crate::storage::{
     By, CommittedEntry, Interest, Membership, Payload, ProposeError, Store, StoreError,
     Subscription, Table,
@@ -62,14 +62,8 @@ pub(crate) trait StateMachine: Send + 'static {
     }
     /// Returns the log retention according to the applied state.
     fn retention(&mut self) -> Retention;
-    /// Installs the received snapshot with this index and term. Fails with [`DiskError::Full`] as
-    /// soon as `should_continue` returns false, which signals shutdown, not a lack of space.
-    fn install(
-        &mut self,
-        index: u64,
-        term: u64,
-        should_continue: &dyn Fn() -> bool,
-    ) -> Result<InstallOutcome, DiskError>;
+    /// Installs the received snapshot with this index and term.
+    fn install(&mut self, index: u64, term: u64) -> Result<InstallOutcome, DiskError>;
     /// Completes an installation after the log was reset to the snapshot.
     fn finish_install(&mut self) -> Result<(), DiskError>;
 }
@@ -396,9 +390,7 @@ impl<M: StateMachine> Applier<M> {
                 self.report_applied(memory_bytes(entries));
             }
             ApplyTask::Install { index, term, reply } => {
-                let installed = self
-                    .machine
-                    .install(*index, *term, &|| !self.inbox.is_stopping())?;
+                let installed = self.machine.install(*index, *term)?;
                 if matches!(installed, InstallOutcome::Done(_)) {
                     self.applied = *index;
                 }
@@ -454,8 +446,6 @@ pub(crate) struct StoreMachine {
     store: Store,
     /// The receiver of snapshots. Without one, every snapshot is unusable.
     incoming: Option<Arc<Incoming>>,
-    /// The index and term of an accepted snapshot that is waiting for disk space.
-    accepted: Option<(u64, u64)>,
     cluster_events: Subscription,
     retention: Retention,
     /// The thread of the last flush.
@@ -468,7 +458,6 @@ impl StoreMachine {
         StoreMachine {
             store,
             incoming,
-            accepted: None,
             cluster_events,
             retention,
             flusher: None,
@@ -543,26 +532,13 @@ impl StateMachine for StoreMachine {
         self.retention
     }
 
-    fn install(
-        &mut self,
-        index: u64,
-        term: u64,
-        should_continue: &dyn Fn() -> bool,
-    ) -> Result<InstallOutcome, DiskError> {
+    fn install(&mut self, index: u64, term: u64) -> Result<InstallOutcome, DiskError> {
         let Some(incoming) = &self.incoming else {
             return Ok(InstallOutcome::Unusable);
         };
 
-        // A retry after a full disk has already accepted the snapshot.
-        if self.accepted != Some((index, term))
-            && !incoming.accept(index, term).map_err(install_error)?
-        {
-            return Ok(InstallOutcome::Unusable);
-        }
-        self.accepted = Some((index, term));
-
-        let membership = incoming.install(should_continue).map_err(install_error)?;
-        self.accepted = None;
+        let membership = incoming.install(index, term);
+        let membership = membership.map_err(|error| DiskError::Broken(error.to_string()))?;
         Ok(membership.map_or(InstallOutcome::Unusable, InstallOutcome::Done))
     }
 
@@ -580,17 +556,6 @@ fn disk_error(error: StoreError) -> DiskError {
         DiskError::Full(text + UNKNOWN_OUTCOME)
     } else {
         DiskError::NeedsReopen(text + UNKNOWN_OUTCOME)
-    }
-}
-
-/// Classifies a failed installation. A retry starts with a new database, so a full disk never
-/// requires a reopen.
-fn install_error(error: SnapshotError) -> DiskError {
-    let text = error.to_string();
-    if error.is_disk_full() || matches!(error, SnapshotError::Interrupted) {
-        DiskError::Full(text)
-    } else {
-        DiskError::Broken(text)
     }
 }
 
@@ -671,18 +636,6 @@ mod tests {
                 DiskError::Broken(_) => "exit",
             };
             assert_eq!(reaction, expected, "{cause}");
-        }
-    }
-
-    #[test]
-    fn interrupted_install_and_full_disk_are_not_fatal() {
-        for (error, is_retried) in [
-            (SnapshotError::Full, true),
-            (SnapshotError::Interrupted, true),
-            (SnapshotError::Corrupt("bad block".into()), false),
-        ] {
-            let error = install_error(error);
-            assert_eq!(matches!(error, DiskError::Full(_)), is_retried, "{error}");
         }
     }
 

@@ -338,12 +338,7 @@ impl StateMachine for RecordingMachine {
         })
     }
 
-    fn install(
-        &mut self,
-        _: u64,
-        _: u64,
-        _: &dyn Fn() -> bool,
-    ) -> Result<InstallOutcome, DiskError> {
+    fn install(&mut self, _: u64, _: u64) -> Result<InstallOutcome, DiskError> {
         Ok(InstallOutcome::Unusable)
     }
 

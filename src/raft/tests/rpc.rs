@@ -992,7 +992,8 @@ async fn streamed_snapshot_is_kept_only_if_it_is_whole_and_from_its_sender() {
         };
         Message {
             snapshot: Some(Snapshot {
-                data: Some(vec![1; 10]),
+                // The format's version.
+                data: Some(vec![8, 0]),
                 metadata: Some(metadata),
             }),
             ..message(MessageType::MsgSnap, from)
@@ -1013,7 +1014,8 @@ async fn streamed_snapshot_is_kept_only_if_it_is_whole_and_from_its_sender() {
     ] {
         let result = server.stream(chunks.into()).await;
         assert_eq!(result.is_ok(), is_ok, "{case}: {result:?}");
-        assert_eq!(server.incoming.accept(INDEX, 0).unwrap(), is_kept, "{case}");
+        let installed = server.incoming.install(INDEX, 0).unwrap();
+        assert_eq!(installed.is_some(), is_kept, "{case}");
     }
     server.node.member.stop().await.unwrap();
 }

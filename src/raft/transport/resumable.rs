@@ -1,8 +1,8 @@
 //! Resumable snapshot transfer over `Peer.SendSnapshot`.
 //!
 //! The sender holds one view of the store and sends it in chunks, each as an idempotent call. After
-//! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver appends the
-//! chunks to a temporary file, the spool, which it keeps between calls. If either process restarts,
+//! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver writes the
+//! chunks to a new database, which it keeps open between calls. If either process restarts,
 //! the transfer starts over. If only the last acknowledgement is lost, the sender reports a failure
 //! and raft later learns that the peer has caught up.
 
@@ -22,7 +22,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::inbox::Request;
 use crate::runtime::blocking;
 use crate::storage::StoreError;
-use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Spool};
+use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Transfer};
 
 /// A chunk is sent once it has this size. It may overshoot by one object of up to 1.5 MiB, and
 /// still fits into a gRPC message.
@@ -200,15 +200,15 @@ fn is_connection_error(status: &Status) -> bool {
     )
 }
 
-/// A partly received snapshot. Dropping it deletes its spool file.
+/// A partly received snapshot. Dropping it deletes its database.
 pub(super) struct PartialSnapshot {
     transfer_id: u64,
     received: u64,
-    spool: Spool,
+    transfer: Transfer,
 }
 
-/// The transfer being received; a member accepts one at a time. The lock also guards the spool
-/// file.
+/// The transfer being received; a member accepts one at a time. The lock also guards its
+/// database.
 pub(super) type ReceiveSlot = Mutex<Option<PartialSnapshot>>;
 
 /// Stores a chunk. The first chunk of a transfer replaces any other transfer.
@@ -221,7 +221,7 @@ pub(super) async fn receive(
     if chunk.offset == 0 && !chunk.last {
         tokio::spawn(expire(Arc::downgrade(slot), chunk.transfer_id));
     }
-    // The blocking task completes even if the call is cancelled, so the offset matches the spool.
+    // The blocking task completes even if the call is cancelled, so the offset matches the data.
     blocking(move || store_chunk(&mut partial, &incoming, chunk)).await
 }
 
@@ -246,13 +246,13 @@ fn store_chunk(
         None if chunk.offset == 0 => {
             *slot = None;
             let metadata = chunk.message.and_then(|message| message.snapshot?.metadata);
-            let spool = incoming
+            let transfer = incoming
                 .begin(&metadata.unwrap_or_default())
                 .map_err(failed)?;
             PartialSnapshot {
                 transfer_id,
                 received: 0,
-                spool,
+                transfer,
             }
         }
         _ => {
@@ -266,9 +266,9 @@ fn store_chunk(
     if chunk.offset > 0 {
         fail::fail_point!("snapshot::later_chunk");
     }
-    partial.spool.push(&chunk.data).map_err(failed)?;
+    partial.transfer.push(&chunk.data).map_err(failed)?;
     if chunk.last {
-        return partial.spool.finish().map_err(failed);
+        return partial.transfer.finish().map_err(failed);
     }
 
     partial.received += chunk.data.len() as u64;
@@ -276,7 +276,7 @@ fn store_chunk(
     Ok(())
 }
 
-/// Deletes a transfer's spool once no chunk has arrived for a whole `EXPIRY_INTERVAL`.
+/// Drops a transfer once no chunk has arrived for a whole `EXPIRY_INTERVAL`.
 async fn expire(slot: Weak<ReceiveSlot>, transfer_id: u64) {
     let mut received = 0;
     loop {
@@ -339,7 +339,8 @@ mod tests {
         assert!(sent == expected, "{} bytes were sent", sent.len());
     }
 
-    /// Returns a chunk of ten bytes. The snapshot's index is the ID of its transfer.
+    /// Returns a chunk of ten bytes, which repeats the format's version. The snapshot's index is
+    /// the ID of its transfer.
     fn chunk(transfer_id: u64, offset: u64, last: bool) -> SnapshotChunk {
         let metadata = raftpb::SnapshotMetadata {
             index: Some(transfer_id),
@@ -356,7 +357,7 @@ mod tests {
             transfer_id,
             offset,
             last,
-            data: vec![7; 10],
+            data: [8, 0].repeat(5),
             message: Some(message),
         }
     }
@@ -385,7 +386,8 @@ mod tests {
             assert_eq!(result.is_ok(), is_accepted, "{case}");
             let stored = slot.map(|partial| (partial.transfer_id, partial.received));
             assert_eq!(stored, expected, "{case}");
-            assert_eq!(incoming.accept(1, 0).unwrap(), case == "end", "{case}");
+            let is_installed = incoming.install(1, 0).unwrap().is_some();
+            assert_eq!(is_installed, case == "end", "{case}");
         }
     }
 

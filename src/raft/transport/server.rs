@@ -42,7 +42,7 @@ use crate::raft::handle::Handle;
 use crate::raft::inbox;
 use crate::raft::membership::Members;
 use crate::runtime::blocking;
-use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
+use crate::storage::snapshot::{Incoming, SnapshotError, Transfer};
 
 pub(crate) use super::admission::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
@@ -121,7 +121,7 @@ impl RaftRpc {
         })
     }
 
-    /// Writes a streamed snapshot to the spool, a temporary file. Returns the message without data.
+    /// Writes a streamed snapshot to a new database. Returns the message without data.
     async fn receive_snapshot(
         &self,
         mut first: raftpb::Message,
@@ -132,15 +132,15 @@ impl RaftRpc {
         })?;
         *guard = None; // Discards any partly received snapshot.
 
-        // The lock travels with the spool, so that it stays held during a blocking write even if
+        // The lock travels with the transfer, so that it stays held during a blocking write even if
         // this call is cancelled.
         let header = without_data(&first);
         let metadata = header.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
         let incoming = self.incoming.clone();
         let started = blocking(move || {
-            Ok(LockedSpool {
-                spool: incoming.begin(&metadata)?,
+            Ok(LockedTransfer {
+                transfer: incoming.begin(&metadata)?,
                 _guard: guard,
             })
         });
@@ -158,8 +158,8 @@ impl RaftRpc {
         // future if the call was cancelled. Otherwise a partial snapshot would be taken as whole.
         tokio::task::yield_now().await;
         blocking(move || {
-            let LockedSpool { spool, _guard } = locked;
-            spool.finish()
+            let LockedTransfer { transfer, _guard } = locked;
+            transfer.finish()
         })
         .await
         .map_err(snapshot_status)?;
@@ -271,7 +271,7 @@ impl RaftRpc {
         (message.from() == self.member.raft_id()).then_some("it claims to come from this member")
     }
 
-    /// Reads one message from a stream of chunks. Snapshot data goes to the spool.
+    /// Reads one message from a stream of chunks. Snapshot data goes to the disk.
     async fn assemble(
         &self,
         caller: &Caller,
@@ -311,7 +311,7 @@ fn is_snapshot(message: &raftpb::Message) -> bool {
         && metadata.is_some_and(|metadata| metadata.index() > 0)
 }
 
-/// Strips the snapshot data, which is spooled to disk and never passed to raft-rs.
+/// Strips the snapshot data, which is written to disk and never passed to raft-rs.
 fn without_data(message: &raftpb::Message) -> raftpb::Message {
     let mut message = message.clone();
     if let Some(snapshot) = &mut message.snapshot {
@@ -320,21 +320,21 @@ fn without_data(message: &raftpb::Message) -> raftpb::Message {
     message
 }
 
-/// A spool and the lock on its file. They move together, because a blocking write may outlive the
+/// A transfer and the lock on it. They move together, because a blocking write may outlive the
 /// call that started it and must keep the lock until it ends.
-struct LockedSpool {
-    spool: Spool,
+struct LockedTransfer {
+    transfer: Transfer,
     _guard: OwnedMutexGuard<Option<PartialSnapshot>>,
 }
 
-/// Moves the message's snapshot data to the spool, on the blocking pool.
+/// Moves the message's snapshot data to the transfer, on the blocking pool.
 async fn append_chunk(
-    mut locked: LockedSpool,
+    mut locked: LockedTransfer,
     message: &mut raftpb::Message,
-) -> Result<LockedSpool, Status> {
+) -> Result<LockedTransfer, Status> {
     let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot)?;
     let data = snapshot.data.unwrap_or_default();
-    blocking(move || locked.spool.push(&data).map(|()| locked))
+    blocking(move || locked.transfer.push(&data).map(|()| locked))
         .await
         .map_err(snapshot_status)
 }

@@ -31,7 +31,7 @@ use super::membership::Membership;
 use super::open::damaged::{self, Condition};
 use super::open::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::records::RecordTable;
-use super::snapshot::{self, OutgoingSnapshot};
+use super::snapshot::OutgoingSnapshot;
 use super::tables::diff::diff_table;
 use super::tables::keys::is_history_row;
 use super::tables::rows;
@@ -163,12 +163,6 @@ impl Inspection {
     /// Returns problems that do not prevent a start. Reads the whole raft log.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if snapshot::space_needed_to_install(&self.dir) > 0 {
-            warnings.push(
-                "snapshot install pending: the next start replaces the state shown here".to_owned(),
-            );
-        }
-
         if let (Ok(log), Ok(_)) = (&self.stores.log, &self.stores.status)
             && let Err((index, _)) = log.verify(log.first_index())
         {

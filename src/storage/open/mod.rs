@@ -19,7 +19,6 @@ use std::{fs, io};
 
 use raft_engine::env::FileSystem;
 
-use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Db, DbError, DbOptions, Probed, meta};
@@ -31,7 +30,7 @@ use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, RaftLog, STARTUP_REWRITE_BYTES_MAX,
     Watermark, WatermarkFile,
 };
-use super::snapshot::{self, SnapshotError};
+use super::snapshot;
 use crate::storage::failure::FailureKind;
 use validate::{DiskState, OpenAction, check_database_reaches_log, validate};
 
@@ -73,8 +72,6 @@ pub enum OpenError {
     Db(#[from] DbError),
     #[error(transparent)]
     Log(#[from] LogError),
-    #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
     #[error("the raft data in {dir} cannot be used: {rejection}")]
     Refused {
         dir: String,
@@ -93,23 +90,14 @@ impl OpenError {
 
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
-            OpenError::Files(error) | OpenError::Snapshot(SnapshotError::Dir(error)) => {
-                error.kind()
-            }
-            OpenError::Db(error) | OpenError::Snapshot(SnapshotError::Db(error)) => error.kind(),
+            OpenError::Files(error) => error.kind(),
+            OpenError::Db(error) => error.kind(),
             OpenError::Log(error) => error.kind(),
-            OpenError::Snapshot(SnapshotError::Store(StoreError::Disk(kind, _))) => *kind,
-            OpenError::Snapshot(SnapshotError::Full) => FailureKind::NoSpace,
             OpenError::Refused {
                 rejection: ValidationError::UnsupportedVersion { .. },
                 ..
-            }
-            | OpenError::Snapshot(SnapshotError::Interrupted | SnapshotError::Store(_)) => {
-                FailureKind::Inaccessible
-            }
-            OpenError::Refused { .. }
-            | OpenError::Snapshot(SnapshotError::Corrupt(_))
-            | OpenError::Other(_) => FailureKind::Corruption,
+            } => FailureKind::Inaccessible,
+            OpenError::Refused { .. } | OpenError::Other(_) => FailureKind::Corruption,
         }
     }
 }
@@ -123,10 +111,10 @@ impl RaftStores {
         options: &RaftStoreOptions,
     ) -> Result<RaftStores, OpenError> {
         debug_assert_eq!(dir.access(), Access::Exclusive);
+        snapshot::clear_incoming(dir)?;
         ballast::require_space(dir, space_needed_to_open(dir)?)?;
         prepare_raft_dir(dir)?;
         super::log::evict_tail(dir)?;
-        snapshot::install_at_startup(dir, ring, &options.db)?;
 
         // Read the database without changing it, to learn which log entries must be intact.
         let probed = match active_database(dir)? {
@@ -277,11 +265,10 @@ fn drop_corrupt_entries(
     Ok(true)
 }
 
-/// Returns the free space that a start needs, to flush the database's WAL (`*.log`) and install a
-/// pending snapshot.
+/// Returns the free space that a start needs, to flush the database's WAL (`*.log`).
 pub(super) fn space_needed_to_open(dir: &StateDir) -> Result<u64, OpenError> {
     let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
-    Ok(unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN)
+    Ok(unflushed + OPEN_BYTES_MIN)
 }
 
 /// Copies the log to a new file and removes the others, which are corrupt or hold data sealed with

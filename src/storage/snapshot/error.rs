@@ -16,8 +16,6 @@ pub enum SnapshotError {
     Full,
     #[error("the incoming snapshot is corrupt: {0}")]
     Corrupt(String),
-    #[error("snapshot install was interrupted; it will resume at the next start")]
-    Interrupted,
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -28,12 +26,17 @@ pub enum SnapshotError {
 
 impl SnapshotError {
     pub fn is_disk_full(&self) -> bool {
+        self.kind() == FailureKind::NoSpace
+    }
+
+    pub(super) fn kind(&self) -> FailureKind {
         match self {
-            SnapshotError::Full => true,
-            SnapshotError::Store(StoreError::Disk(kind, _)) => *kind == FailureKind::NoSpace,
-            SnapshotError::Db(error) => error.kind() == FailureKind::NoSpace,
-            SnapshotError::Dir(error) => error.kind() == FailureKind::NoSpace,
-            _ => false,
+            SnapshotError::Full => FailureKind::NoSpace,
+            SnapshotError::Corrupt(_) => FailureKind::Corruption,
+            SnapshotError::Store(StoreError::Disk(kind, _)) => *kind,
+            SnapshotError::Store(_) => FailureKind::Inaccessible,
+            SnapshotError::Db(error) => error.kind(),
+            SnapshotError::Dir(error) => error.kind(),
         }
     }
 }

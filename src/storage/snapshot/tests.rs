@@ -1,12 +1,23 @@
 //! Snapshot round trips between state directories.
 
+use std::fs;
+use std::path::Path;
+
+use prost::bytes::Bytes;
 use tempfile::TempDir;
 
+use super::decode::CHUNK_BYTES_MAX;
+use super::error::load_error;
+use super::incoming::RECEIVED;
 use super::*;
 use crate::api::types::{
     Annotations, Config, ConfigSpec, Extension, IndexEntry, Meta, RaftMember, Resource,
     StoreSnapshot, Task, Version,
 };
+use crate::storage::crypto::seal::{Dek, DekRing};
+use crate::storage::db::{DbOptions, active};
+use crate::storage::dir::files::children;
+use crate::storage::dir::state_dir::{self, StateDir};
 use crate::storage::inspect::check::check_store;
 use crate::storage::log::Identity;
 use crate::storage::open::{RaftStoreOptions, RaftStores};
@@ -64,7 +75,7 @@ async fn populated_store() -> TestStore {
     store
 }
 
-/// Opens the raft data as a starting manager does, which installs any accepted snapshot.
+/// Opens the raft data as a starting manager does, which finishes an install.
 fn open_stores(dir: &StateDir) -> RaftStores {
     RaftStores::open(dir, &ring(), &RaftStoreOptions::default()).unwrap()
 }
@@ -88,88 +99,106 @@ fn empty_member() -> (TempDir, Arc<StateDir>) {
     (dir, state_dir)
 }
 
-/// Writes a snapshot to a member's spool file, as a transfer does, without accepting it.
+/// Starts a member's store, and returns it with its receiver of snapshots.
+fn start_receiver(state_dir: &Arc<StateDir>) -> (Store, Incoming) {
+    let store = Store::open(open_stores(state_dir).db).unwrap();
+    (store.clone(), Incoming::new(state_dir.clone(), store))
+}
+
+/// Transfers a snapshot, but does not install it.
+fn transfer(incoming: &Incoming, outgoing: &OutgoingSnapshot) {
+    let mut transfer = incoming.begin(&outgoing.metadata()).unwrap();
+    let is_complete = outgoing.write(|chunk| transfer.push(&chunk).is_ok());
+    assert!(is_complete.unwrap());
+    transfer.finish().unwrap();
+}
+
+/// Starts a member, and transfers a snapshot to it.
 fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
-    let stores = open_stores(state_dir);
-    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db.clone()).unwrap());
-    let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-    outgoing
-        .write(|chunk| {
-            spool.push(&chunk).unwrap();
-            true
-        })
-        .unwrap();
-    assert_syncs(&[PARTIAL, "incoming"], || spool.finish()).unwrap();
+    let (_, incoming) = start_receiver(state_dir);
+    transfer(&incoming, outgoing);
     incoming
 }
 
-// The partial file would otherwise use disk space until the next transfer, which may never come.
-#[test]
-fn aborted_transfer_removes_spool() {
+fn is_installed(incoming: &Incoming, index: u64, term: u64) -> bool {
+    incoming.install(index, term).unwrap().is_some()
+}
+
+/// Returns whether no snapshot takes up space beside the member's first database.
+fn has_no_remains(state_dir: &StateDir) -> bool {
+    let next = active::database_path(state_dir, active::FIRST_NUMBER + 1);
+    children(&state_dir.raft_incoming()).unwrap().is_empty() && !next.exists()
+}
+
+// The database would otherwise use disk space until the next transfer, which may never come.
+#[tokio::test]
+async fn aborted_transfer_leaves_nothing() {
+    let outgoing = OutgoingSnapshot::from_store(&*populated_store().await).unwrap();
     let (_dir, state_dir) = empty_member();
-    let stores = open_stores(&state_dir);
-    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db).unwrap());
-    let mut spool = incoming.begin(&Default::default()).unwrap();
-    spool.push(&[7; 100_000]).unwrap();
-    drop(spool);
-    assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
+    let (_, incoming) = start_receiver(&state_dir);
+    let mut transfer = incoming.begin(&outgoing.metadata()).unwrap();
+    transfer.push(&concat_chunks(&outgoing).0).unwrap();
+    assert!(!has_no_remains(&state_dir));
+
+    drop(transfer);
+    assert!(has_no_remains(&state_dir));
 }
 
 #[test]
-fn snapshot_is_neither_received_nor_installed_on_a_full_disk() {
+fn snapshot_is_not_received_on_a_full_disk() {
     let (_dir, state_dir) = empty_member();
-    let stores = open_stores(&state_dir);
-    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db).unwrap());
-    let mut spool = incoming.begin(&Default::default()).unwrap();
-    spool.push(b"fits").unwrap();
+    let (_, incoming) = start_receiver(&state_dir);
+    let mut transfer = incoming.begin(&Default::default()).unwrap();
+    transfer.push(&wrap_chunk(&[])).unwrap();
 
     let _full = FullDisk::at(state_dir.path());
-    assert!(matches!(spool.push(b"more"), Err(SnapshotError::Full)));
-    let installed = incoming.install(&|| true);
-    assert!(matches!(installed, Err(SnapshotError::Full)));
+    let pushed = transfer.push(&wrap_chunk(&[]));
+    assert!(matches!(pushed, Err(SnapshotError::Full)));
+    drop(transfer);
+    let begun = incoming.begin(&Default::default());
+    assert!(matches!(begun, Err(SnapshotError::Full)));
 }
 
-/// Creates a member that has received and accepted a snapshot.
-async fn member_with_accepted_snapshot() -> (TempDir, Arc<StateDir>) {
+/// Creates a member that has received a snapshot at index 1000 and term 3.
+async fn member_with_received_snapshot() -> (TempDir, Arc<StateDir>, Incoming) {
     let store = populated_store().await;
     apply_membership(&store);
     let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let (dir, state_dir) = empty_member();
     let incoming = receive(&state_dir, &outgoing);
-    assert!(incoming.accept(1000, 3).unwrap());
-    (dir, state_dir)
+    (dir, state_dir, incoming)
 }
 
 /// After a power loss, the active database must be complete, and the log must not have dropped
 /// entries for a snapshot that is gone.
 #[tokio::test]
 async fn install_syncs_the_database_then_its_name_then_the_log() {
-    let (_dir, state_dir) = member_with_accepted_snapshot().await;
-    let order = ["db/2", ".tmp-ACTIVE", "raft/db", ".raftlog"];
-    assert_syncs(&order, || open_stores(&state_dir));
+    let (_dir, state_dir, incoming) = member_with_received_snapshot().await;
+    let order = ["raft/db", ".tmp-ACTIVE", "raft/db", ".raftlog"];
+    assert_syncs(&order, || {
+        assert!(is_installed(&incoming, 1000, 3));
+        drop(incoming);
+        open_stores(&state_dir)
+    });
 }
 
 /// RocksDB syncs its table files and its manifest. A power loss may take anything else.
 #[tokio::test]
 async fn activated_snapshot_is_complete_in_its_synced_files() {
-    let (_dir, state_dir) = member_with_accepted_snapshot().await;
-    let options = DbOptions::default();
-    let number = active::FIRST_NUMBER;
-    let old = Db::open(
-        &active::database_path(&state_dir, number),
-        &ring(),
-        &options,
-    )
-    .unwrap();
-    let new = build_accepted(&state_dir, number, old.sealer(), options, &|| true).unwrap();
+    let source = populated_store().await;
+    apply_membership(&source);
+    let (_dir, state_dir) = empty_member();
+    let (store, incoming) = start_receiver(&state_dir);
+    transfer(&incoming, &OutgoingSnapshot::from_store(&source).unwrap());
+    assert!(is_installed(&incoming, 1000, 3));
 
     // Copy the files while the database is open, because closing it would sync.
     let survivor = tempfile::tempdir().unwrap();
-    for file in new.files_to_back_up().unwrap() {
+    for file in store.db().files_to_back_up().unwrap() {
         fs::copy(&file, survivor.path().join(file.file_name().unwrap())).unwrap();
     }
 
-    let db = Db::open(survivor.path(), &ring(), &options).unwrap();
+    let db = Db::open(survivor.path(), &ring(), &DbOptions::default()).unwrap();
     let store = Store::open(Arc::new(db)).unwrap();
     assert_eq!(store.applied(), 1000);
     let (configs, tasks) = objects_of(&store);
@@ -240,17 +269,17 @@ async fn snapshot_round_trips() {
 
     let (_dir, state_dir) = empty_member();
     drop(receive(&state_dir, &outgoing));
-    // A snapshot that was received but not accepted is ignored at startup.
-    let incoming = {
-        let stores = open_stores(&state_dir);
-        assert_eq!(stores.applied.index, 0);
-        drop(stores);
-        receive(&state_dir, &outgoing)
-    };
-    let spooled = fs::read(state_dir.raft_incoming().join(RECEIVED)).unwrap();
-    let spool_contains = |text: &[u8]| spooled.windows(text.len()).any(|window| window == text);
-    assert!(!spool_contains(b"name-c0000"), "plaintext in the spool");
-    assert!(incoming.accept(1000, 3).unwrap());
+    // A start deletes a snapshot that was received but not installed.
+    assert_eq!(open_stores(&state_dir).applied.index, 0);
+    assert!(has_no_remains(&state_dir));
+
+    let incoming = receive(&state_dir, &outgoing);
+    for file in children(&state_dir.raft_incoming().join(RECEIVED)).unwrap() {
+        let (stored, name) = (fs::read(&file).unwrap(), b"name-c0000");
+        let has_name = stored.windows(name.len()).any(|window| window == name);
+        assert!(!has_name, "plaintext in {file:?}");
+    }
+    assert!(is_installed(&incoming, 1000, 3));
     drop(incoming);
 
     let stores = open_stores(&state_dir);
@@ -289,7 +318,7 @@ async fn large_snapshot_at_a_low_raft_index_is_installed() {
     assert_eq!((metadata.index(), metadata.term()), (3, 1));
     let (_dir, state_dir) = empty_member();
     let incoming = receive(&state_dir, &outgoing);
-    assert!(incoming.accept(3, 1).unwrap());
+    assert!(is_installed(&incoming, 3, 1));
     drop(incoming);
     let stores = open_stores(&state_dir);
     assert_eq!((stores.applied.index, stores.applied.term), (3, 1));
@@ -352,20 +381,14 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
     let (snapshot_index, snapshot_term) = (1000, 3);
     let outgoing = OutgoingSnapshot::from_store(&source).unwrap();
     let incoming = Incoming::new(state_dir.clone(), store.clone());
-    let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-    assert!(outgoing.write(|chunk| spool.push(&chunk).is_ok()).unwrap());
-    spool.finish().unwrap();
-    assert!(incoming.accept(snapshot_index, snapshot_term).unwrap());
+    transfer(&incoming, &outgoing);
 
-    // Subscribe, and interrupt the first attempt to install the snapshot.
+    // Subscribe, and install the snapshot while a view is open. That view still reads the old
+    // database.
     let mut events = store.watch(&[Interest::Table(Table::Config)]);
-    let should_continue = || false;
-    let interrupted = incoming.install(&should_continue);
-    assert!(matches!(interrupted, Err(SnapshotError::Interrupted)));
-
-    // The second attempt succeeds while a view is open. That view still reads the old database.
     store.view(|before| {
-        assert_eq!(incoming.install(&|| true).unwrap(), Some(membership));
+        let installed = incoming.install(snapshot_index, snapshot_term);
+        assert_eq!(installed.unwrap(), Some(membership));
         let gone = before.get::<Config>("gone").unwrap();
         assert_eq!(gone.unwrap().id, "gone");
         assert!(old_db_path.exists());
@@ -387,94 +410,93 @@ async fn online_install_replaces_the_state_and_ends_subscriptions() {
     store.finish_install().unwrap();
 }
 
-#[tokio::test]
-async fn snapshot_received_during_install_is_not_accepted() {
+#[test]
+fn later_snapshot_replaces_one_that_is_not_installed() {
     let source = TestStore::new();
     apply_membership(&source);
     let (_dir, state_dir) = empty_member();
-    let stores = open_stores(&state_dir);
-    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db).unwrap());
-    let receive = || {
-        let outgoing = OutgoingSnapshot::from_store(&source).unwrap();
-        let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
-        let pushed = outgoing.write(|chunk| spool.push(&chunk).is_ok());
-        assert!(pushed.unwrap());
-        spool.finish().unwrap();
-    };
-    receive();
-    assert!(incoming.accept(1000, 3).unwrap());
+    let incoming = receive(&state_dir, &OutgoingSnapshot::from_store(&source).unwrap());
+
     let entry = CommittedEntry {
         index: 2000,
         term: 3,
         payload: Payload::Empty,
     };
     source.apply(vec![entry]).unwrap();
-    receive();
-    assert!(incoming.install(&|| true).unwrap().is_some());
-    assert!(!incoming.accept(2000, 3).unwrap());
+    transfer(&incoming, &OutgoingSnapshot::from_store(&source).unwrap());
+
+    assert!(!is_installed(&incoming, 1000, 3));
+    assert!(is_installed(&incoming, 2000, 3));
 }
 
 #[tokio::test]
-async fn corrupt_snapshot_changes_nothing() {
-    let (_dir, state_dir) = member_with_accepted_snapshot().await;
-    let path = state_dir.raft_incoming().join(ACCEPTED);
-    let mut bytes = fs::read(&path).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    fs::write(&path, bytes).unwrap();
-    let stores = open_stores(&state_dir);
-    assert_eq!(stores.applied.index, 0);
-    assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
-}
-
-#[tokio::test]
-async fn incomplete_spool_changes_nothing() {
-    let (_dir, state_dir) = member_with_accepted_snapshot().await;
-    let path = state_dir.raft_incoming().join(ACCEPTED);
-    let spool = fs::read(&path).unwrap();
-    let mut start = 0;
-    while let Some((sealed_len, _)) = next_lengths(&mut &spool[start..]).unwrap() {
-        // Each chunk starts with 8 bytes of lengths.
-        let end = start + 8 + sealed_len as usize;
-        let without_chunk = [&spool[..start], &spool[end..]].concat();
-        for incomplete in [&spool[..start], &spool[..end - 1], &without_chunk] {
-            fs::write(&path, incomplete).unwrap();
-            assert_eq!(open_stores(&state_dir).applied.index, 0, "chunk at {start}");
-            assert!(!path.exists());
+async fn snapshot_that_is_damaged_before_its_install_changes_nothing() {
+    for pattern in ["MANIFEST", "CURRENT", ".sst"] {
+        let (_dir, state_dir, incoming) = member_with_received_snapshot().await;
+        for file in children(&state_dir.raft_incoming().join(RECEIVED)).unwrap() {
+            if file.to_string_lossy().contains(pattern) {
+                let bytes = fs::read(&file).unwrap();
+                fs::write(&file, &bytes[..bytes.len() / 2]).unwrap();
+            }
         }
-        start = end;
+
+        assert!(!is_installed(&incoming, 1000, 3), "{pattern}");
+        assert!(has_no_remains(&state_dir), "{pattern}");
+        drop(incoming);
+        assert_eq!(open_stores(&state_dir).applied.index, 0, "{pattern}");
     }
-    fs::write(&path, spool).unwrap();
-    assert_eq!(open_stores(&state_dir).applied.index, 1000);
 }
 
-#[tokio::test]
-async fn interrupted_install_is_repeated() {
-    let (_dir, state_dir) = member_with_accepted_snapshot().await;
-    // Simulate a crash while the new database was being built.
-    fs::create_dir(state_dir.raft_db().join("2")).unwrap();
-    fs::write(state_dir.raft_db().join("2/CURRENT"), "half").unwrap();
-    let stores = open_stores(&state_dir);
-    assert_eq!(stores.applied.index, 1000);
+/// The rotation would end by dropping the key of the snapshot's rows.
+#[test]
+fn snapshot_is_discarded_if_the_data_key_changes_before_its_install() {
+    let source = TestStore::new();
+    apply_membership(&source);
+    let outgoing = OutgoingSnapshot::from_store(&source).unwrap();
+    let (_dir, state_dir) = empty_member();
+    let (store, incoming) = start_receiver(&state_dir);
+    transfer(&incoming, &outgoing);
+
+    let rotating = DekRing::new(Dek::generate().unwrap(), vec![ring().current().clone()]);
+    store.db().set_keys(rotating).unwrap();
+    assert!(!is_installed(&incoming, 1000, 3));
+    assert!(has_no_remains(&state_dir));
+
+    transfer(&incoming, &outgoing);
+    assert!(is_installed(&incoming, 1000, 3));
 }
 
-/// Spools an encoded snapshot in chunks of `bytes` bytes, and accepts it. An empty chunk precedes
-/// each one, to check that it is not taken for the spool's end marker.
-fn receive_in_chunks(
+#[test]
+fn start_deletes_what_an_interrupted_transfer_or_install_has_left() {
+    let (_dir, state_dir) = empty_member();
+    // Version 0.9 kept a snapshot in the file `accepted` until it was installed.
+    for leftover in ["incoming/part/CURRENT", "incoming/accepted", "db/2/CURRENT"] {
+        let file = state_dir.raft().join(leftover);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, "half").unwrap();
+    }
+
+    assert_eq!(open_stores(&state_dir).applied.index, 0);
+    assert!(has_no_remains(&state_dir));
+}
+
+/// Transfers an encoded snapshot in chunks of `bytes` bytes, with an empty chunk before each, and
+/// installs it.
+fn install_in_chunks(
     state_dir: &Arc<StateDir>,
-    outgoing: &OutgoingSnapshot,
+    metadata: &raftpb::SnapshotMetadata,
     encoded: &[u8],
     bytes: usize,
-) {
-    let stores = open_stores(state_dir);
-    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db.clone()).unwrap());
-    let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
+) -> Result<(), SnapshotError> {
+    let (_, incoming) = start_receiver(state_dir);
+    let mut transfer = incoming.begin(metadata)?;
     for chunk in encoded.chunks(bytes) {
-        spool.push(&[]).unwrap();
-        spool.push(chunk).unwrap();
+        transfer.push(&[])?;
+        transfer.push(chunk)?;
     }
-    spool.finish().unwrap();
-    assert!(incoming.accept(1000, 3).unwrap());
+    transfer.finish()?;
+    assert!(is_installed(&incoming, metadata.index(), metadata.term()));
+    Ok(())
 }
 
 // SwarmKit splits by size, even inside objects and varints.
@@ -489,7 +511,7 @@ async fn chunks_may_be_split_anywhere() {
     // Chunks smaller than one config, chunks of many objects, and one chunk for everything.
     for size in [997, 100_003, 4 * 1024 * 1024] {
         let (_dir, state_dir) = empty_member();
-        receive_in_chunks(&state_dir, &outgoing, &encoded, size);
+        install_in_chunks(&state_dir, &outgoing.metadata(), &encoded, size).unwrap();
         let stores = open_stores(&state_dir);
         assert_eq!(stores.applied.index, 1000, "chunk size {size}");
         let installed = Store::open(stores.db.clone()).unwrap();
@@ -504,7 +526,9 @@ async fn chunks_may_be_split_anywhere() {
     for missing in [1, 50_000] {
         let (_dir, state_dir) = empty_member();
         let short = &encoded[..encoded.len() - missing];
-        receive_in_chunks(&state_dir, &outgoing, short, 100_003);
+        let result = install_in_chunks(&state_dir, &outgoing.metadata(), short, 100_003);
+        assert!(matches!(result, Err(SnapshotError::Corrupt(_))));
+        assert!(has_no_remains(&state_dir));
         let stores = open_stores(&state_dir);
         assert_eq!(stores.applied.index, 0, "{missing} bytes missing");
     }
@@ -541,7 +565,7 @@ async fn resources_may_come_before_their_extension() {
     let encoded = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
     for size in [20, encoded.len()] {
         let (_dir, state_dir) = empty_member();
-        receive_in_chunks(&state_dir, &outgoing, &encoded, size);
+        install_in_chunks(&state_dir, &outgoing.metadata(), &encoded, size).unwrap();
         let stores = open_stores(&state_dir);
         assert_eq!(stores.applied.index, 1000, "chunk size {size}");
         let installed = Store::open(stores.db.clone()).unwrap();
@@ -563,18 +587,17 @@ fn install_objects(objects: StoreSnapshot) -> Option<(TempDir, Store)> {
     };
 
     let (dir, state_dir) = empty_member();
-    let store = Store::open(open_stores(&state_dir).db).unwrap();
-    let incoming = Incoming::new(state_dir, store.clone());
-    let mut spool = incoming.begin(&metadata).unwrap();
-    for chunk in snapshot.encode_to_vec().chunks(CHUNK_BYTES) {
-        spool.push(chunk).unwrap();
-    }
-    spool.finish().unwrap();
-    assert!(incoming.accept(1000, 3).unwrap());
+    let result = install_in_chunks(
+        &state_dir,
+        &metadata,
+        &snapshot.encode_to_vec(),
+        CHUNK_BYTES,
+    );
+    assert!(matches!(result, Ok(()) | Err(SnapshotError::Corrupt(_))));
 
-    let installed = incoming.install(&|| true).unwrap();
-    assert_eq!(store.applied(), if installed.is_some() { 1000 } else { 0 });
-    installed.map(|_| (dir, store))
+    let (store, _) = start_receiver(&state_dir);
+    assert_eq!(store.applied(), if result.is_ok() { 1000 } else { 0 });
+    result.ok().map(|()| (dir, store))
 }
 
 fn tasks(ids: &[&str]) -> StoreSnapshot {
@@ -663,19 +686,15 @@ fn index_that_takes_several_batches_is_complete() {
 }
 
 #[tokio::test]
-async fn accept_requires_matching_index_and_term() {
-    let store = populated_store().await;
-    apply_membership(&store);
-    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
-    let (_dir, state_dir) = empty_member();
-    let incoming = receive(&state_dir, &outgoing);
-    assert!(!incoming.accept(999, 3).unwrap());
-    assert!(!incoming.accept(1000, 2).unwrap());
-    assert!(!state_dir.raft_incoming().join(ACCEPTED).exists());
+async fn install_requires_matching_index_and_term() {
+    let (_dir, _, incoming) = member_with_received_snapshot().await;
+    assert!(!is_installed(&incoming, 999, 3));
+    assert!(!is_installed(&incoming, 1000, 2));
+
     // An aborted transfer does not affect the received snapshot.
-    drop(incoming.begin(&outgoing.metadata()).unwrap());
-    assert!(incoming.accept(1000, 3).unwrap());
-    assert!(!incoming.accept(1000, 3).unwrap(), "accepted twice");
+    drop(incoming.begin(&Default::default()).unwrap());
+    assert!(is_installed(&incoming, 1000, 3));
+    assert!(!is_installed(&incoming, 1000, 3), "installed twice");
 }
 
 /// Returns the key and decrypted payload of every row.
@@ -769,7 +788,7 @@ async fn unknown_fields_survive_byte_for_byte() {
     let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let (sent, _) = concat_chunks(&outgoing);
     let (_dir, state_dir) = empty_member();
-    assert!(receive(&state_dir, &outgoing).accept(1000, 3).unwrap());
+    assert!(is_installed(&receive(&state_dir, &outgoing), 1000, 3));
     let stores = open_stores(&state_dir);
     assert_eq!(stores.applied.index, 1000);
     assert!(payloads(&stores.db) == applied, "rows differ");
@@ -778,63 +797,13 @@ async fn unknown_fields_survive_byte_for_byte() {
     assert!(concat_chunks(&again).0 == sent, "the snapshots differ");
 }
 
-/// Creates a receiver whose store is outside its state directory, which is cheaper than a member.
-fn bare_receiver(store: &TestStore) -> (TempDir, Arc<StateDir>, Incoming) {
-    let dir = tempfile::tempdir().unwrap();
-    let state_dir = Arc::new(StateDir::open(dir.path()).unwrap());
-    let incoming = Incoming::new(state_dir.clone(), store.store());
-    (dir, state_dir, incoming)
-}
-
 #[test]
-fn spool_is_private_bounded_and_accepted_durably() {
-    use std::os::unix::fs::MetadataExt as _;
-    let store = TestStore::new();
-    let (_dir, state_dir, incoming) = bare_receiver(&store);
-    let mut spool = incoming.begin(&Default::default()).unwrap();
-    let error = spool.push(&vec![7; CHUNK_BYTES_MAX + 1]).unwrap_err();
-    assert!(matches!(error, SnapshotError::Corrupt(_)), "{error}");
-    spool.push(&[7; 5000]).unwrap();
-    spool.finish().unwrap();
-    assert_eq!(space_needed_to_install(&state_dir), 0);
-
-    assert!(assert_syncs(&["incoming"], || incoming.accept(0, 0)).unwrap());
-    let accepted = state_dir.raft_incoming().join(ACCEPTED);
-    assert_eq!(accepted.metadata().unwrap().mode() & 0o777, FILE_MODE);
-    // The spooled chunk is compressed, but the objects in the database will not be.
-    assert_eq!(space_needed_to_install(&state_dir), 2 * 5000);
-
-    // A corrupt length is rejected before anything is allocated for it.
-    fs::write(&accepted, [0xff; 8]).unwrap();
-    let mut reader = SpoolReader {
-        file: BufReader::new(File::open(&accepted).unwrap()),
-        path: accepted,
-        next_chunk: 0,
-        sealer: store.db().sealer().clone(),
-    };
-    let error = reader.next().unwrap_err().to_string();
-    assert!(error.contains("chunk too large"), "{error}");
-}
-
-#[test]
-fn interrupted_install_removes_its_database_but_keeps_the_snapshot() {
-    let store = TestStore::new();
-    let (_dir, state_dir, incoming) = bare_receiver(&store);
-    let mut spool = incoming
-        .begin(&raftpb::SnapshotMetadata {
-            index: Some(1000),
-            term: Some(3),
-            ..Default::default()
-        })
-        .unwrap();
-    spool.push(&wrap_chunk(&[])).unwrap();
-    spool.finish().unwrap();
-    assert!(incoming.accept(1000, 3).unwrap());
-
-    let error = incoming.install(&|| false).unwrap_err();
-    assert!(matches!(error, SnapshotError::Interrupted), "{error}");
-    assert!(!active::database_path(&state_dir, active::FIRST_NUMBER + 1).exists());
-    assert!(state_dir.raft_incoming().join(ACCEPTED).exists());
+fn oversized_chunk_is_refused() {
+    let (_dir, state_dir) = empty_member();
+    let (_, incoming) = start_receiver(&state_dir);
+    let mut transfer = incoming.begin(&Default::default()).unwrap();
+    let error = transfer.push(&vec![7; CHUNK_BYTES_MAX + 1]).unwrap_err();
+    assert!(error.to_string().contains("chunk too large"), "{error}");
 }
 
 #[test]
@@ -896,12 +865,13 @@ mod failpoints {
         if crate::testutil::child::passed_in_own_process() {
             return;
         }
-        let (_dir, state_dir) = member_with_accepted_snapshot().await;
-        let open = || RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default());
+        let (_dir, state_dir, incoming) = member_with_received_snapshot().await;
         let scenario = fail::FailScenario::setup();
         fail::cfg("snapshot::after_active", "return").unwrap();
-        assert!(open().is_err());
+        assert!(incoming.install(1000, 3).is_err());
         scenario.teardown();
-        assert_eq!(open().unwrap().applied.index, 1000);
+
+        drop(incoming);
+        assert_eq!(open_stores(&state_dir).applied.index, 1000);
     }
 }

@@ -9,6 +9,7 @@
 //! name their column family, without which the repair in `db::repair` would lose their rows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
@@ -25,13 +26,11 @@ use crate::storage::tables::{Action, AnyObject, Table, rows};
 pub(in crate::storage) const INDEX_ENTRIES_PER_BATCH: usize = 1 << 15;
 
 /// A writer that fills an empty database. Its writes are durable only after [`Db::flush`].
-pub(in crate::storage) struct Loader<'a> {
-    db: &'a Db,
+pub(in crate::storage) struct Loader {
+    db: Arc<Db>,
     /// The raft index at which all rows count as written.
     index: u64,
-    /// The writes since the last commit.
-    changes: Changes<'a>,
-    /// The index entries that are not in `changes` yet, with the IDs of their objects.
+    /// The index entries that are not written yet, with the IDs of their objects.
     index_entries: Vec<(IndexKey, Option<Id>)>,
     summary: Summary,
     dirty: DirtyRecords,
@@ -41,12 +40,11 @@ pub(in crate::storage) struct Loader<'a> {
     kinds: BTreeSet<String>,
 }
 
-impl<'a> Loader<'a> {
-    pub(in crate::storage) fn new(db: &'a Db, index: u64) -> Loader<'a> {
+impl Loader {
+    pub(in crate::storage) fn new(db: Db, index: u64) -> Loader {
         Loader {
-            db,
+            db: Arc::new(db),
             index,
-            changes: db.changes(),
             index_entries: Vec::new(),
             summary: Summary::default(),
             dirty: DirtyRecords::default(),
@@ -55,18 +53,27 @@ impl<'a> Loader<'a> {
         }
     }
 
+    pub(in crate::storage) fn db(&self) -> &Db {
+        &self.db
+    }
+
     /// Validates and writes encoded objects. After an error, the database must be discarded.
     pub(in crate::storage) fn add(
         &mut self,
         objects: Vec<(Table, Bytes)>,
     ) -> Result<(), ReplayError> {
+        let db = self.db.clone();
+        let mut changes = db.changes();
         for (table, payload) in objects {
             let object = AnyObject::decode(table, &payload)?;
             let change = TxChange::new(Action::Create, object, payload, None)?;
             self.check_name(&change.change.object)?;
-            self.check_id(table, &change.row)?;
+            if !self.is_in_order(table, &change.row) {
+                commit(std::mem::replace(&mut changes, db.changes()))?;
+                self.check_id(table, &change.row)?;
+            }
 
-            rows::put(&mut self.changes, &change.row, self.index, &change.payload)?;
+            rows::put(&mut changes, &change.row, self.index, &change.payload)?;
             self.summary.apply(&change, &mut self.dirty);
             self.kinds
                 .extend(change.change.object.kind().map(str::to_owned));
@@ -76,24 +83,26 @@ impl<'a> Loader<'a> {
         // Of the summary, write only the name records now. Its other records are counts, which
         // change until the last object.
         if self.index_entries.len() >= INDEX_ENTRIES_PER_BATCH {
-            self.put_index_entries();
-            self.summary
-                .write(&self.dirty.take_names(), &mut self.changes)?;
+            self.put_index_entries(&mut changes);
+            self.summary.write(&self.dirty.take_names(), &mut changes)?;
         }
-        Ok(self.commit()?)
+        Ok(commit(changes)?)
     }
 
     /// Checks the kinds of the resources, and writes the remaining index entries and the counts.
-    pub(in crate::storage) fn finish(mut self) -> Result<(), ReplayError> {
+    pub(in crate::storage) fn finish(mut self) -> Result<Arc<Db>, ReplayError> {
         // SwarmKit sends the `Resource` objects before the extensions that register their kinds.
         let is_registered = |kind: &String| self.is_name_taken(Table::Extension, kind);
         if !self.kinds.iter().all(is_registered) {
             return Err(StoreError::NoKind.into());
         }
 
-        self.put_index_entries();
-        self.summary.write(&self.dirty, &mut self.changes)?;
-        Ok(self.commit()?)
+        let db = self.db.clone();
+        let mut changes = db.changes();
+        self.put_index_entries(&mut changes);
+        self.summary.write(&self.dirty, &mut changes)?;
+        commit(changes)?;
+        Ok(self.db)
     }
 
     /// Rejects a name that the replay of a create would reject.
@@ -115,30 +124,32 @@ impl<'a> Loader<'a> {
         self.summary.name_owner(&name_key(table, name)).is_some()
     }
 
-    /// Rejects a second row with the same key. Only a row that is out of order needs a lookup.
-    fn check_id(&mut self, table: Table, row: &Key) -> Result<(), StoreError> {
-        if self.last_rows.get(&table).is_none_or(|last| last < row) {
+    /// Returns whether `row` follows all earlier rows of its table, so that its key must be new.
+    fn is_in_order(&mut self, table: Table, row: &Key) -> bool {
+        let is_greatest = self.last_rows.get(&table).is_none_or(|last| last < row);
+        if is_greatest {
             self.last_rows.insert(table, row.clone());
-            return Ok(());
         }
+        is_greatest
+    }
 
-        self.commit()?;
+    /// Rejects a row whose key has already been committed.
+    fn check_id(&self, table: Table, row: &Key) -> Result<(), StoreError> {
         match self.db.get(rows::family_of(table), row)? {
             Some(_) => Err(StoreError::Exist),
             None => Ok(()),
         }
     }
 
-    fn put_index_entries(&mut self) {
+    fn put_index_entries(&mut self, changes: &mut Changes<'_>) {
         self.index_entries
             .sort_unstable_by(|(a, _), (b, _)| a.plain.cmp(&b.plain));
         for (key, owner) in self.index_entries.drain(..) {
-            rows::put_index_entry(&mut self.changes, key.as_ref(), owner.as_deref());
+            rows::put_index_entry(changes, key.as_ref(), owner.as_deref());
         }
     }
+}
 
-    fn commit(&mut self) -> Result<(), StoreError> {
-        let changes = std::mem::replace(&mut self.changes, self.db.changes());
-        Ok(changes.commit_without_wal()?)
-    }
+fn commit(changes: Changes<'_>) -> Result<(), StoreError> {
+    Ok(changes.commit_without_wal()?)
 }

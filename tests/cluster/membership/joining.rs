@@ -124,17 +124,17 @@ async fn corrupt_snapshot_is_sent_again() {
     let mut node = Swarmd::prepare(&[]);
     let flags = ["--join-addr", &address, "--join-token", &token];
     node.flags.extend(flags.map(str::to_owned));
-    node.hold_at("snapshot::after_accept");
+    node.hold_at("snapshot::after_move");
     node.spawn();
-    let accepted_file = node.state_dir().join("raft/incoming/accepted");
+    let received_file = node.state_dir().join("raft/db/2/CURRENT");
     wait_for("the snapshot is received", TIMEOUT, || {
-        if accepted_file.exists() {
+        if received_file.exists() {
             Ok(())
         } else {
             Err("not yet".to_owned())
         }
     });
-    std::fs::write(&accepted_file, [0; 64]).unwrap();
+    std::fs::write(&received_file, [0; 64]).unwrap();
     node.release();
     node.wait_line("snapshot is unusable");
     nodes.push(node);

@@ -48,12 +48,12 @@ const BACKUP_POINTS: [Failpoint; 5] = [
 /// Failpoints in snapshot installation on a joining manager. Only `make soak` uses all of them.
 const INSTALL_POINTS: [&str; 7] = [
     "snapshot::after_active",
-    "snapshot::after_accept",
+    "snapshot::after_move",
     "snapshot::before_flush",
     "snapshot::after_chunk",
     "snapshot::before_build",
     "snapshot::before_active",
-    "snapshot::before_accept",
+    "snapshot::before_move",
 ];
 
 /// The action that triggers a failpoint, in addition to the write load.

@@ -7,7 +7,7 @@ use crate::scale::scaled;
 use prost::Message as _;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex, Once};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use swarm_manager::api::raftpb::{ConfState, SnapshotMetadata};
 use swarm_manager::api::types::store_action::Target;
@@ -19,8 +19,8 @@ use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dek_rotation::{Phase, rotate};
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::check::check_store;
-use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
-use swarm_manager::storage::{CommittedEntry, Payload, RaftStoreOptions, RaftStores, Table};
+use swarm_manager::storage::snapshot::{Incoming, SnapshotError, Transfer};
+use swarm_manager::storage::{CommittedEntry, Payload, RaftStoreOptions, Table};
 
 /// The size of each config's incompressible data.
 const OBJECT_BYTES: usize = 20_000;
@@ -198,8 +198,8 @@ fn key_rotation_resumes_after_full_disk() {
 /// Number of configs in the test snapshot.
 const SNAPSHOT_CONFIGS: u64 = 1000;
 
-/// Receives and accepts a snapshot at index 5000 and term 3, in chunks of ten configs.
-fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
+/// Sends the chunks of a snapshot at index 5000 and term 3, with ten configs in each.
+fn send_chunks(incoming: &Incoming) -> Result<Transfer, SnapshotError> {
     let metadata = SnapshotMetadata {
         conf_state: Some(ConfState {
             voters: vec![0xabc],
@@ -208,31 +208,23 @@ fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
         index: Some(5000),
         term: Some(3),
     };
-    let mut snapshot_file = incoming.begin(&metadata).expect("a spool");
-    let head = Snapshot {
-        membership: Some(Default::default()),
-        ..Snapshot::default()
-    };
-    snapshot_file.push(&head.encode_to_vec()).expect("a chunk");
+    let mut transfer = incoming.begin(&metadata)?;
     for first in (0..SNAPSHOT_CONFIGS).step_by(10) {
         let chunk = Snapshot {
             store: Some(StoreSnapshot {
-                configs: (first..first + 10).map(&config).collect(),
+                configs: (first..first + 10).map(config).collect(),
                 ..StoreSnapshot::default()
             }),
             ..Snapshot::default()
         };
-        snapshot_file.push(&chunk.encode_to_vec()).expect("a chunk");
+        transfer.push(&chunk.encode_to_vec())?;
     }
-    snapshot_file.finish().expect("a complete snapshot");
-    assert!(incoming.accept(5000, 3).expect("accept the snapshot"));
+    Ok(transfer)
 }
 
-/// Identical payloads compress well in the received snapshot file but not in the database, so the
-/// installation needs far more space than the file's size suggests.
 #[test]
 #[ignore = "needs root: make test-integration"]
-fn snapshot_install_preserves_disk_reserve() {
+fn snapshot_that_meets_a_full_disk_changes_nothing_and_can_be_sent_again() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
         return;
@@ -245,90 +237,34 @@ fn snapshot_install_preserves_disk_reserve() {
         dir,
     } = open_member(&path, &ring);
     let incoming = Incoming::new(Arc::new(dir), store.clone());
-    let payload = config(0).spec.expect("a spec").data;
-    receive_snapshot(&incoming, |number| {
-        let mut config = config(number);
-        if let Some(spec) = &mut config.spec {
-            spec.data.clone_from(&payload);
+    let free_space = |stage: &str| {
+        assert_eq!(store.len(Table::Config), 0, "{stage}");
+        for remains in ["incoming/part", "incoming/received", "db/2"] {
+            assert!(!path.join("raft").join(remains).exists(), "{stage}");
         }
-        config
-    });
-    // Leave the 96 MiB that a manager keeps free, plus half of the 40 MB that the installation
-    // needs: twice the 20 MB of configs.
-    disk.fill_leaving((96 + 20) << 20);
-    let result = incoming.install(&|| true);
-    assert!(matches!(result, Err(SnapshotError::Full)), "{result:?}");
-    disk.remove_filler();
-    let result = incoming.install(&|| true).expect("space was freed");
-    assert!(result.is_some());
-    assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
-}
-
-/// The install writes no WAL, so it learns of the full disk only from a flush.
-#[test]
-#[ignore = "needs root: make test-integration"]
-fn snapshot_install_is_repeated_if_the_disk_fills_meanwhile() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
-        return;
+        disk.remove_filler();
     };
-    let path = temp.path().join("state");
-    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
-    let Member {
-        stores: _stores,
-        store,
-        dir,
-    } = open_member(&path, &ring);
-    let new_database = path.join("raft/db/2");
-    let incoming = Incoming::new(Arc::new(dir), store.clone());
-    receive_snapshot(&incoming, config);
 
-    // The install asks this before each chunk, when it has already checked for space.
-    let filled = Once::new();
-    let fill_and_continue = || {
-        filled.call_once(|| disk.fill_leaving(4 << 20));
-        true
-    };
-    let error = incoming.install(&fill_and_continue).expect_err("no space");
+    // Leave the 96 MiB that a manager keeps free, plus half of the 20 MB of configs.
+    disk.fill_leaving((96 + 10) << 20);
+    assert!(matches!(send_chunks(&incoming), Err(SnapshotError::Full)));
+    free_space("chunks");
+
+    // A transfer writes no WAL, so it learns of a full disk only from a flush.
+    let transfer = send_chunks(&incoming).expect("space was freed");
+    disk.fill_leaving(0);
+    let error = transfer.finish().expect_err("no space");
     assert!(error.is_disk_full(), "{error}");
-    assert!(!new_database.exists());
-    assert_eq!(store.len(Table::Config), 0);
+    free_space("flush");
 
-    disk.remove_filler();
-    let result = incoming.install(&|| true).expect("space was freed");
-    assert!(result.is_some());
-    assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
-    assert!(check_store(&store).expect("check the store").is_clean());
-}
+    let receive = || send_chunks(&incoming).and_then(Transfer::finish);
+    receive().expect("space was freed");
+    disk.fill_leaving(0);
+    assert!(incoming.install(5000, 3).expect("no fault").is_none());
+    free_space("install");
 
-#[test]
-#[ignore = "needs root: make test-integration"]
-fn snapshot_install_at_startup_fails_until_space_is_freed() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
-        return;
-    };
-    let path = temp.path().join("state");
-    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
-    let member = open_member(&path, &ring);
-    let Member { stores, store, dir } = member;
-    let incoming = Incoming::new(Arc::new(dir), store.clone());
-    receive_snapshot(&incoming, config);
-    drop((incoming, stores, store));
-
-    disk.fill_leaving(20 << 20);
-    let start = || {
-        let dir = StateDir::open(&path).expect("the directory");
-        RaftStores::open(&dir, &ring, &RaftStoreOptions::default())
-    };
-    for _ in 0..2 {
-        let error = start().err().expect("an error").to_string();
-        assert!(error.contains("free") && error.contains("space"), "{error}");
-    }
-    disk.remove_filler();
-    let stores = start().expect("space was freed");
-    assert_eq!(stores.applied.index, 5000);
-    let store = swarm_manager::storage::Store::open(stores.db).expect("a store");
+    receive().expect("space was freed");
+    assert!(incoming.install(5000, 3).expect("no fault").is_some());
     assert_eq!(store.len(Table::Config), SNAPSHOT_CONFIGS);
     assert!(check_store(&store).expect("check the store").is_clean());
 }

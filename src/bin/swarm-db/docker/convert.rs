@@ -1,7 +1,6 @@
 //! Conversion of an Engine's raft data: install the snapshot, append and apply the log, then reopen
 //! the result and compare every object with the source.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,7 +26,7 @@ use swarm_manager::storage::dir::safety::PendingPause;
 use swarm_manager::storage::dir::state_dir::StateDir;
 use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::log::RaftLog;
-use swarm_manager::storage::snapshot::Incoming;
+use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
 use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// Bytes of snapshot or log that are written at a time.
@@ -238,30 +237,30 @@ impl Converter {
             data,
         } = snapshot;
 
-        // Spool the data as if a leader had sent it.
-        let mut spool = incoming.begin(&metadata)?;
-        for chunk in data.chunks(BATCH_BYTES) {
-            spool.push(chunk)?;
+        let snapshot_error = |error| match error {
+            SnapshotError::Corrupt(reason) => Corruption::new(&path, reason).into(),
+            error => anyhow::Error::from(error),
+        };
+
+        // Receive the data as if a leader had sent it.
+        let mut transfer = incoming.begin(&metadata)?;
+        for (number, chunk) in data.chunks(BATCH_BYTES).enumerate() {
+            let done = (number * BATCH_BYTES) as u64;
+            self.progress.show("snapshot", done, data.len() as u64);
+            transfer.push(chunk).map_err(snapshot_error)?;
         }
-        spool.finish()?;
+        transfer.finish().map_err(snapshot_error)?;
 
         // Record the source's objects, against which the result is verified later.
-        let installed_bytes = Cell::new(0);
-        let total = data.len() as u64;
         self.expected
             .add_snapshot(data)
             .map_err(|error| Corruption::new(&path, error))?;
 
-        incoming.accept(metadata.index(), metadata.term())?;
-        // The callback is given no size, so estimate the progress as `BATCH_BYTES` per call.
-        let installed = incoming.install(&|| {
-            let done = installed_bytes.replace(installed_bytes.get() + BATCH_BYTES as u64);
-            self.progress.show("snapshot", done, total);
-            true
-        })?;
+        let installed = incoming.install(metadata.index(), metadata.term())?;
         ensure!(
             installed.is_some(),
-            Corruption::new(&path, "invalid or unknown objects")
+            "cannot install the snapshot {}; check the disk, and repeat the command",
+            path.display()
         );
         Ok(())
     }

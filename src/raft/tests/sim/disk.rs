@@ -407,12 +407,7 @@ impl StateMachine for Disk {
         RETENTION
     }
 
-    fn install(
-        &mut self,
-        index: u64,
-        term: u64,
-        _: &dyn Fn() -> bool,
-    ) -> Result<InstallOutcome, DiskError> {
+    fn install(&mut self, index: u64, term: u64) -> Result<InstallOutcome, DiskError> {
         self.write_store(|disk| {
             assert!(
                 disk.data.hard_state.term >= term,

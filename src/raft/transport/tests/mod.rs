@@ -27,7 +27,6 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::MemberView;
 use crate::raft::apply::{InstallOutcome, StateMachine as _, StoreMachine};
 use crate::raft::inbox::{InboxBatch, WakeOn};
-use crate::raft::storage::DiskError;
 use crate::raft::testutil::{TIMEOUT, Watched};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::snapshot::Incoming;
@@ -233,14 +232,12 @@ async fn transfer_resumes_only_after_a_connection_error_behind_its_first_chunk()
     let is_progress = |it: &Request| matches!(it, Request::SnapshotProgress { raft_id: 2, .. });
     wait_for_request(&link.sender, is_progress).await;
 
-    // Only this snapshot can be installed, and an interrupted installation can be repeated.
+    // Only this snapshot can be installed.
     let mut machine = StoreMachine::new(link.receiver_store.store(), Some(link.incoming.clone()));
-    let other = machine.install(index + 1, TERM, &|| true);
+    let other = machine.install(index + 1, TERM);
     assert!(matches!(other, Ok(InstallOutcome::Unusable)));
-    let interrupted = machine.install(index, TERM, &|| false);
-    assert!(matches!(interrupted, Err(DiskError::Full(_))));
-    let repeated = machine.install(index, TERM, &|| true);
-    assert!(matches!(repeated, Ok(InstallOutcome::Done(_))));
+    let sent = machine.install(index, TERM);
+    assert!(matches!(sent, Ok(InstallOutcome::Done(_))));
     for id in ["a", "b"] {
         let config = link.receiver_store.view(|tx| tx.get::<Config>(id));
         assert!(config.unwrap().is_some(), "{id}");
@@ -306,7 +303,7 @@ async fn engine_gets_a_stream_and_raft_learns_its_outcome() {
     // A machine without a staging area cannot install it.
     for (incoming, is_installed) in [(None, false), (Some(link.incoming.clone()), true)] {
         let mut machine = StoreMachine::new(link.receiver_store.store(), incoming);
-        let outcome = machine.install(index, TERM, &|| true).unwrap();
+        let outcome = machine.install(index, TERM).unwrap();
         assert_eq!(matches!(outcome, InstallOutcome::Done(_)), is_installed);
     }
 }

@@ -448,19 +448,13 @@ fn only_damage_counts_as_corruption() {
         found: 2,
         supported: 1,
     };
-    let of_store = |error| OpenError::Snapshot(SnapshotError::Store(error));
+    let of_files = |kind: io::ErrorKind| StateDirError::read(Path::new("raft"), kind.into()).into();
 
     for (error, is_corruption) in [
         (refused(ValidationError::NoIdentity), true),
         (refused(newer), false),
-        (OpenError::Snapshot(SnapshotError::Full), false),
-        (OpenError::Snapshot(SnapshotError::Interrupted), false),
-        (of_store(StoreError::corrupt("a row".to_owned())), true),
-        (
-            of_store(StoreError::inaccessible("a row".to_owned())),
-            false,
-        ),
-        (of_store(StoreError::InvalidFindBy), false),
+        (of_files(io::ErrorKind::StorageFull), false),
+        (of_files(io::ErrorKind::PermissionDenied), false),
     ] {
         assert_eq!(error.is_corruption(), is_corruption, "{error}");
     }

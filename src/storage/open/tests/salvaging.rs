@@ -13,7 +13,7 @@ use crate::storage::log::RESTORED_MARKER;
 use crate::storage::salvage::{self, Contents, SalvageError};
 use crate::storage::store::proposal;
 use crate::storage::tests::support::{annotations, node};
-use crate::storage::{Action, By, CommittedEntry, Payload, Store, Table};
+use crate::storage::{Action, By, CommittedEntry, Payload, Store, StoreError, Table};
 
 const OWN_RAFT_ID: u64 = 12;
 const OWN_EPOCH: u64 = 5;
