@@ -30,6 +30,7 @@ help-all: help
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
 	@echo "make dist         a .deb, an .rpm and a tarball in dist/ for each of ARCHES ($(ARCHES); downloads)"
+	@echo "                  TRAIN=no builds faster, but omits the profile-guided optimisation"
 	@echo "make test-dist    install them, and run arm64 under QEMU (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
 
 # A part of a long suite must not be recorded as passed if it skipped a test. Each suite builds

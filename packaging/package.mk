@@ -6,6 +6,9 @@ ARCHES = x86_64 aarch64
 ARCH = $(shell uname -m)
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 STRIP ?= strip
+# Whether a training run guides the compiler. Only an x86-64 machine does that, for its own programs.
+TRAIN = yes
+IS_TRAINED = $(filter yes-x86_64-x86_64,$(TRAIN)-$(ARCH)-$(shell uname -m))
 # The installation prefix.
 STAGE = dist/stage
 SHARE = $(STAGE)/share
@@ -26,7 +29,7 @@ dist:
 # Runs under packaging/toolchain.
 dist-arch: BINARIES = $(TARGET_DIR)/$(ARCH)-unknown-linux-gnu/release
 dist-arch:
-	$(CARGO) build --locked $(RELEASE) $(PROGRAMS:%=--bin %)
+	$(if $(IS_TRAINED),packaging/build-trained,$(CARGO) build) --locked $(RELEASE) $(PROGRAMS:%=--bin %)
 	packaging/check-program $(PROGRAMS:%=$(BINARIES)/%)
 	@$(MAKE) --no-print-directory package BINARIES=$(BINARIES)
 

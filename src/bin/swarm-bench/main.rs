@@ -19,6 +19,7 @@ mod stacks;
 mod storage;
 mod testbed;
 mod timing;
+mod train;
 mod writes;
 
 use std::process::ExitCode;
@@ -72,6 +73,8 @@ enum Command {
     Churn(churn::ChurnArgs),
     /// Check that short-lived stacks with unique names leave nothing in memory
     Stacks(stacks::StacksArgs),
+    /// Exercise an instrumented swarmd, for the profile-guided optimisation of `make dist`
+    Train(train::TrainArgs),
 }
 
 // One thread uses the least CPU per request, which leaves the most for the managers.
@@ -119,5 +122,6 @@ async fn run(Cli { format, command }: Cli) -> anyhow::Result<()> {
         Command::Plan(args) => plan::run(format, args).await,
         Command::Churn(args) => churn::run(format, args).await,
         Command::Stacks(args) => stacks::run(format, args).await,
+        Command::Train(args) => train::run(args).await,
     }
 }

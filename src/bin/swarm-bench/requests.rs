@@ -1,8 +1,9 @@
-//! Control API requests that several benchmarks send.
+//! Requests that several benchmarks send.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tonic::transport::Channel;
 
 use crate::timing::retry;
@@ -83,4 +84,28 @@ pub async fn probe_write(control: &mut Control) -> anyhow::Result<()> {
     let write = create_config(control, vec![b'x']);
     tokio::time::timeout(Duration::from_millis(500), write).await??;
     Ok(())
+}
+
+/// Sends an HTTP request on a new connection, and returns the successful response with its head.
+pub async fn http_request(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> anyhow::Result<String> {
+    let request = format!(
+        "{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+
+    let status = response.split(' ').nth(1).unwrap_or_default();
+    anyhow::ensure!(
+        status.starts_with('2'),
+        "{method} {path} failed: {response}"
+    );
+    Ok(response)
 }

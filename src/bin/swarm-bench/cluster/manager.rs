@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::args::{ClusterArgs, sibling_program};
 use super::engine::EngineHost;
 use super::usage::Usage;
-use crate::requests::{Control, manager_statuses};
+use crate::requests::{Control, http_request, manager_statuses};
+use crate::timing::retry;
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
 use swarm_manager::api::types::raft_member_status::Reachability;
@@ -165,6 +165,22 @@ impl Manager {
         Ok(kill_process(Pid::from_child(process), Signal::TERM)?)
     }
 
+    /// Sends SIGTERM, and waits until the process has exited successfully.
+    pub async fn stop(&mut self, timeout: Duration) -> anyhow::Result<()> {
+        self.terminate()?;
+        let process = self.process.as_mut().context("the manager was killed")?;
+        let exited = async || process.try_wait()?.context("the manager still runs");
+        let status = retry(timeout, exited).await?;
+
+        self.process = None;
+        anyhow::ensure!(
+            status.success(),
+            "manager {} ended with {status}",
+            self.addr
+        );
+        Ok(())
+    }
+
     pub fn pid(&self) -> anyhow::Result<u32> {
         let process = self.process.as_ref().context("the manager was killed")?;
         Ok(process.id())
@@ -219,13 +235,9 @@ impl Manager {
 
     /// Sums the Prometheus series whose names start with `prefix`. Returns `None` if none does.
     pub async fn metric(&self, prefix: &str) -> anyhow::Result<Option<u64>> {
-        let mut response = String::new();
-        let scrape = async {
-            let mut stream = TcpStream::connect(self.metrics_addr).await?;
-            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-            stream.read_to_string(&mut response).await
-        };
-        timeout(QUERY_TIMEOUT, scrape)
+        let stream = TcpStream::connect(self.metrics_addr);
+        let scrape = async { http_request(stream.await?, "GET", "/metrics", "").await };
+        let response = timeout(QUERY_TIMEOUT, scrape)
             .await?
             .context("cannot read the manager's metrics")?;
 
