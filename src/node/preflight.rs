@@ -1,7 +1,7 @@
 //! Startup checks of a recovery request and the join token against the node's identity.
 //!
-//! The checks against the raft data are in [`crate::raft::membership::start_mode`]. The glossary in
-//! `ARCHITECTURE.md` defines epoch and quarantine.
+//! The checks against the raft data are in [`crate::raft::membership::start_mode`].
+//! `docs/glossary.md` defines epoch and quarantine.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -276,7 +276,7 @@ fn peer_without_the_hybrid_gets_a_classical_key_exchange() {
     let node = cluster.node("node", Role::Manager);
     let pair = cluster.cert_and_key("peer", Role::Manager);
 
-    // Go offers its groups in this order, and swarmd 0.8 has ring's.
+    // Go offers its groups in this order.
     let with_hybrid = [X25519MLKEM768, X25519, SECP256R1, SECP384R1];
     let engine = [X25519, SECP256R1, SECP384R1];
     let ring = rustls::crypto::ring::DEFAULT_KX_GROUPS;
@@ -288,7 +288,7 @@ fn peer_without_the_hybrid_gets_a_classical_key_exchange() {
             NamedGroup::X25519MLKEM768,
         ),
         ("older Engine", &TLS13, &engine[..], NamedGroup::secp384r1),
-        ("swarmd 0.8", &TLS13, ring, NamedGroup::secp384r1),
+        ("no hybrid in rustls", &TLS13, ring, NamedGroup::secp384r1),
         ("TLS 1.2", &TLS12, &with_hybrid[..], NamedGroup::secp384r1),
         ("only X25519", &TLS13, &[X25519][..], NamedGroup::X25519),
         (
