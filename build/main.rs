@@ -31,6 +31,9 @@ const SHARED_FIELDS: [&str; 3] = [
     ".docker.swarmkit.v1.Task.spec",
 ];
 
+/// A field that is too large to copy, and so has the type `Bytes`.
+const SNAPSHOT_DATA_FIELD: &str = ".swarmmanager.v1.SnapshotChunk.data";
+
 fn main() {
     rocksdb::link();
 
@@ -53,7 +56,9 @@ fn main() {
     descriptors.file.iter_mut().for_each(clear_deprecated);
     // Extern types are referenced but not generated, so two passes are needed: first the swarm
     // packages with `raftpb` as extern, then the raft packages.
-    let swarm = builder().extern_path(".raftpb", RAFTPB_PATH);
+    let swarm = builder()
+        .extern_path(".raftpb", RAFTPB_PATH)
+        .bytes(SNAPSHOT_DATA_FIELD);
     let swarm = SHARED_FIELDS
         .iter()
         .fold(swarm, |swarm, it| swarm.boxed(it));

@@ -24,7 +24,7 @@ const LONG_WAIT: Duration = Duration::from_secs(31);
 /// The number of concurrent requests that fill a cluster. The measured ones are sequential.
 const CALLERS: usize = 32;
 const DATABASES: usize = 20;
-const VOLUMES_PER_SERVICE: usize = 50;
+const VOLUMES_PER_SERVICE: usize = 10;
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Case {

@@ -101,7 +101,13 @@ impl Subject {
     }
 
     pub async fn get_status_page(&self) -> Result<String> {
-        http_request(TcpStream::connect(self.page_addr).await?, "GET", "/", "").await
+        http_request(
+            TcpStream::connect(self.page_addr).await?,
+            "GET",
+            "/status.json",
+            "",
+        )
+        .await
     }
 
     /// Runs the manager's own command-line client: `swarmctl` or `docker`.

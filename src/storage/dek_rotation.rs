@@ -160,7 +160,7 @@ pub fn rotate(
     // the time to other writes.
     progress.rows_total = Table::ALL.into_iter().map(|table| store.len(table)).sum();
     enter_phase(&mut progress, Phase::Rows, observe)?;
-    let mut scan = RowScan::new(&ring, key);
+    let mut scan = RowScan::new();
     while !scan.ranges.is_empty() {
         let started_at = Instant::now();
         require_space(store, 0)?;
@@ -225,10 +225,7 @@ fn reseal_log(
 }
 
 /// A resumable scan over all sealed data.
-struct RowScan<'a> {
-    ring: &'a DekRing,
-    /// The ID of the new key.
-    key: KeyId,
+struct RowScan {
     /// The remaining ranges.
     ranges: VecDeque<SealedRange>,
     /// The last database key scanned in the first range; empty at the start of a range.
@@ -242,8 +239,8 @@ struct SealedRange {
     header_bytes: usize,
 }
 
-impl<'a> RowScan<'a> {
-    fn new(ring: &'a DekRing, key: KeyId) -> RowScan<'a> {
+impl RowScan {
+    fn new() -> RowScan {
         let rows = Table::ALL.into_iter().map(|table| SealedRange {
             family: rows::family_of(table),
             prefix: vec![table as u8],
@@ -255,8 +252,6 @@ impl<'a> RowScan<'a> {
             header_bytes: 0,
         });
         RowScan {
-            ring,
-            key,
             ranges: rows.chain(records).collect(),
             last_key: Vec::new(),
         }
@@ -289,16 +284,12 @@ fn require_space(store: &Store, extra: u64) -> Result<(), RotationError> {
 /// Reseals the next few rows.
 fn reseal_step(
     store: &Store,
-    scan: &mut RowScan<'_>,
+    scan: &mut RowScan,
     progress: &mut RotationProgress,
 ) -> Result<(), StoreError> {
     let _applier = store.lock_applier();
+    // A snapshot may have replaced the database, but only one that has the new key.
     let db = store.db();
-    if db.sealer().current_key_id() != scan.key {
-        // A snapshot install replaced the database, so start over.
-        set_keys(&db, scan.ring)?;
-        *scan = RowScan::new(scan.ring, scan.key);
-    }
 
     let mut step = Step::default();
     let mut changes = db.changes();
@@ -328,7 +319,7 @@ fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
 /// Continues the scan's first range until `step` is full, and removes the range at its end.
 fn reseal_range(
     db: &Arc<Db>,
-    scan: &mut RowScan<'_>,
+    scan: &mut RowScan,
     step: &mut Step,
     changes: &mut Changes<'_>,
     progress: &mut RotationProgress,

@@ -1526,7 +1526,7 @@ impl<L: LogStore> Node<L> {
 
     /// Fails the transactions in flight, stops the applier and closes the raft log.
     fn shut_down(&mut self) -> Result<(), Fatal> {
-        // This also interrupts an applier that is installing a snapshot or waiting for space.
+        // This also interrupts an applier that is waiting for space.
         self.shared.inbox.stop();
         self.end_term(ProposeError::Stopped)?;
         self.apply.send(ApplyTask::Stop)?;

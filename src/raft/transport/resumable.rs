@@ -27,7 +27,7 @@ use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Transf
 /// A chunk is sent once it has this size. It may overshoot by one object of up to 1.5 MiB, and
 /// still fits into a gRPC message.
 const CHUNK_BYTES: usize = 1024 * 1024;
-/// The timeout for one call. It allows for a link of 1 Mbit/s, and for the final fsync.
+/// The timeout for one call. It allows for a link of 1 Mbit/s, and for the final flush.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before reconnecting.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
@@ -83,7 +83,7 @@ pub(super) async fn send(
     };
     let send_all = async {
         while let Some(data) = chunks.recv().await {
-            chunk.data = data;
+            chunk.data = data.into();
             sender.deliver(&chunk).await?;
             chunk.offset += chunk.data.len() as u64;
         }
@@ -93,7 +93,7 @@ pub(super) async fn send(
 
     // The last chunk goes out only after the whole store was read without error, since it makes the
     // receiver accept the snapshot.
-    chunk.data = tail;
+    chunk.data = tail.into();
     chunk.last = true;
     sender.deliver(&chunk).await?;
     Ok(chunk.offset + chunk.data.len() as u64)
@@ -229,7 +229,7 @@ pub(super) async fn receive(
 /// and put back only if more chunks are due, so an error discards that transfer.
 fn store_chunk(
     slot: &mut Option<PartialSnapshot>,
-    incoming: &Incoming,
+    incoming: &Arc<Incoming>,
     chunk: SnapshotChunk,
 ) -> Result<(), Status> {
     let failed = |error: SnapshotError| Status::aborted(error.to_string());
@@ -268,11 +268,29 @@ fn store_chunk(
     }
     partial.transfer.push(&chunk.data).map_err(failed)?;
     if chunk.last {
-        return partial.transfer.finish().map_err(failed);
+        return finish(partial.transfer, incoming).map_err(failed);
     }
 
     partial.received += chunk.data.len() as u64;
     *slot = Some(partial);
+    Ok(())
+}
+
+/// Completes a transfer, on a blocking thread. Raft may ignore the snapshot or never hear of it, so
+/// it is deleted unless it is installed within `EXPIRY_INTERVAL`.
+pub(super) fn finish(transfer: Transfer, incoming: &Arc<Incoming>) -> Result<(), SnapshotError> {
+    let last = transfer.position();
+    transfer.finish()?;
+
+    let incoming = Arc::downgrade(incoming);
+    tokio::spawn(async move {
+        sleep(EXPIRY_INTERVAL).await;
+        if let Some(incoming) = incoming.upgrade()
+            && let Err(error) = blocking(move || incoming.discard(last.index, last.term)).await
+        {
+            tracing::warn!(%error, "cannot delete an unused snapshot");
+        }
+    });
     Ok(())
 }
 
@@ -357,15 +375,16 @@ mod tests {
             transfer_id,
             offset,
             last,
-            data: [8, 0].repeat(5),
+            data: [8, 0].repeat(5).into(),
             message: Some(message),
         }
     }
 
-    #[test]
-    fn chunk_is_stored_only_at_the_end_of_its_own_transfer() {
+    #[tokio::test]
+    async fn chunk_is_stored_only_at_the_end_of_its_own_transfer() {
         let (dir, store) = (tempfile::tempdir().unwrap(), TestStore::new());
         let incoming = Incoming::new(StateDir::open(dir.path()).unwrap().into(), store.store());
+        let incoming = Arc::new(incoming);
 
         // Transfer 1 has stored 20 bytes. The last column is the transfer and its size afterwards.
         for (case, next, is_accepted, expected) in [
@@ -408,5 +427,13 @@ mod tests {
 
         sleep(EXPIRY_INTERVAL).await;
         assert!(slot.lock().await.is_none());
+
+        // So does a complete snapshot that raft does not install.
+        for (wait, is_kept) in [(EXPIRY_INTERVAL / 2, true), (EXPIRY_INTERVAL * 2, false)] {
+            let whole = chunk(2, 0, true);
+            receive(&slot, incoming.clone(), whole).await.unwrap();
+            sleep(wait).await;
+            assert_eq!(incoming.install(2, 0).unwrap().is_some(), is_kept);
+        }
     }
 }

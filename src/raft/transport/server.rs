@@ -157,9 +157,10 @@ impl RaftRpc {
         // A cancelled stream ends just like a complete one. Yield, so that the server can drop this
         // future if the call was cancelled. Otherwise a partial snapshot would be taken as whole.
         tokio::task::yield_now().await;
+        let incoming = self.incoming.clone();
         blocking(move || {
             let LockedTransfer { transfer, _guard } = locked;
-            transfer.finish()
+            resumable::finish(transfer, &incoming)
         })
         .await
         .map_err(snapshot_status)?;
@@ -341,7 +342,7 @@ async fn append_chunk(
 
 fn snapshot_status(error: SnapshotError) -> Status {
     match error {
-        SnapshotError::Full => Status::resource_exhausted(error.to_string()),
+        _ if error.is_disk_full() => Status::resource_exhausted(error.to_string()),
         SnapshotError::Corrupt(_) => Status::invalid_argument(error.to_string()),
         _ => Status::internal(error.to_string()),
     }

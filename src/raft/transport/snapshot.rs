@@ -31,7 +31,7 @@ use crate::storage::snapshot::OutgoingSnapshot;
 const PIECES_AHEAD: usize = 4;
 /// The timeout for sending one piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for the response, which follows the receiver's fsync.
+/// The timeout for the response, which follows the receiver's last flush.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before a failure is reported, after which raft-rs tries again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);

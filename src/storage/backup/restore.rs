@@ -172,9 +172,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
     check_position(backup, at)?;
 
     // Create an empty log with the identity and epoch of the member that made the backup.
-    for path in [dir.raft_log(), dir.raft_incoming()] {
-        state_dir::create_dir(&path)?;
-    }
+    state_dir::create_dir(&dir.raft_log())?;
     let mut log = RaftLog::open(dir, None, ring, &LogOptions::default())?;
     let identity = Identity {
         raft_id: manifest.raft_id,

@@ -11,7 +11,7 @@
 //! raft/log/                  raft log
 //! raft/db/ACTIVE             number of the active database
 //! raft/db/<n>/               RocksDB database
-//! raft/incoming/             snapshots being received
+//! raft/db/incoming.*         a snapshot being received
 //! raft/backup/               checkpoints of the backups in progress
 //! raft/plan/                 checkpoint of a plan in progress
 //! worker/                    unused; left by earlier builds and erased with the node
@@ -225,7 +225,6 @@ impl StateDir {
             self.raft(),
             self.raft_log(),
             self.raft_db(),
-            self.raft_incoming(),
         ];
         let is_dangling = |path: &&PathBuf| path.is_symlink() && !path.exists();
         match subdirs.iter().find(is_dangling) {
@@ -348,10 +347,6 @@ impl StateDir {
     /// Returns the path of the file that names the active database.
     pub(crate) fn raft_active(&self) -> PathBuf {
         self.raft_db().join("ACTIVE")
-    }
-
-    pub(crate) fn raft_incoming(&self) -> PathBuf {
-        self.raft().join("incoming")
     }
 
     /// Returns the bytes available on the directory's file system.
@@ -656,13 +651,7 @@ mod tests {
 
     #[test]
     fn every_subdirectory_is_checked_for_a_dangling_link() {
-        for name in [
-            "certificates",
-            "safety",
-            "raft/log",
-            "raft/db",
-            "raft/incoming",
-        ] {
+        for name in ["certificates", "safety", "raft/log", "raft/db"] {
             let temp = tempfile::tempdir().unwrap();
             let dir = StateDir::open(temp.path()).unwrap();
             fs::create_dir(dir.raft()).unwrap();

@@ -248,7 +248,10 @@ fn kind_of(path: &Path) -> &'static str {
         "certificates and keys"
     } else if name == ballast::FILE_NAME {
         "ballast (reserved for a full disk)"
-    } else if is_below("incoming") {
+    } else if path
+        .parent()
+        .is_some_and(crate::storage::snapshot::is_incoming)
+    {
         "incoming snapshots"
     } else if ends(".raftlog") {
         LOG_FILES

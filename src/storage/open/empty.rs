@@ -13,12 +13,14 @@ use crate::storage::db::{Db, DbOptions};
 use crate::storage::dir::files::children;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::log::WatermarkFile;
+use crate::storage::snapshot::is_incoming;
 
 /// Returns whether the watermark, the log and the databases of `dir` are all absent or empty.
 /// Returns false if that is uncertain for any reason, such as damage, a wrong key or an I/O error.
 pub(crate) fn holds_no_entry(dir: &StateDir, ring: &DekRing) -> bool {
     let databases_are_empty = || -> io::Result<bool> {
-        let paths = list(&dir.raft_db())?;
+        let mut paths = list(&dir.raft_db())?;
+        paths.retain(|path| !is_incoming(path));
         Ok(paths.iter().all(|path| is_empty_database(path, ring)))
     };
     is_empty_watermark(dir) && is_empty_log(dir, ring) && databases_are_empty().unwrap_or(false)

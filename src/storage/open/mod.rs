@@ -394,7 +394,7 @@ pub(super) fn scan_log(dir: &StateDir, applied: u64) -> Result<Scan, OpenError> 
 
 /// Initializes an empty `raft/`, or checks the format of an existing one.
 fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
-    for path in [dir.raft_log(), dir.raft_db(), dir.raft_incoming()] {
+    for path in [dir.raft_log(), dir.raft_db()] {
         state_dir::create_dir(&path)?;
     }
     if dir.raft_format().exists() {

@@ -1,16 +1,17 @@
 //! Receiving a snapshot, and installing it in a running store.
 //!
-//! A [`Transfer`] builds a database under `raft/incoming` while the chunks arrive, so the state is
-//! written once. [`Incoming::install`] moves that database beside the active one, and switches over
-//! by replacing the `ACTIVE` file. A crash therefore leaves either the old or the new state.
+//! A [`Transfer`] builds a database beside the active one while the chunks arrive, so the state is
+//! written once. [`Incoming::install`] gives that database the next number, and switches over by
+//! replacing the `ACTIVE` file. A crash therefore leaves either the old or the new state.
 //!
 //! The leader gets no acknowledgement before that switch, and sends the snapshot again if none
-//! comes. So a start may delete whatever it finds under `raft/incoming`.
+//! comes. So a snapshot that is not installed may be deleted at any time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -23,15 +24,18 @@ use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, StateDir, StateDirError};
 use crate::storage::failure::FailureKind;
 use crate::storage::log::LogPosition;
+use crate::storage::store::catch_up::KeptChanges;
 use crate::storage::store::load::Loader;
 use crate::storage::tables::rows;
 use crate::storage::{Membership, Store};
 
 /// Free space to preserve during a transfer.
 const RESERVE_BYTES: u64 = 96 * 1024 * 1024;
-// The new database's successive names: in transfer, and complete.
-pub(super) const PARTIAL: &str = "part";
-pub(super) const RECEIVED: &str = "received";
+/// The time for which a snapshot that did not fit is refused, unless space is freed.
+const SHORTAGE_BACKOFF: Duration = Duration::from_secs(300);
+// The new database's successive names in `raft/db`: in transfer, and complete.
+const PARTIAL: &str = "incoming.part";
+pub(super) const RECEIVED: &str = "incoming.received";
 
 /// The receiving side of snapshot transfers. It handles one transfer at a time.
 pub struct Incoming {
@@ -44,6 +48,8 @@ struct Shared {
     state_dir: Arc<StateDir>,
     /// The snapshot in the directory `RECEIVED`. Locked while that directory is renamed.
     received: Mutex<Option<Received>>,
+    /// The free bytes with which the last transfer that did not fit began, and when it failed.
+    shortage: Mutex<Option<(u64, Instant)>>,
     /// Incremented for each chunk.
     progress: AtomicU64,
 }
@@ -54,6 +60,7 @@ struct Received {
     position: LogPosition,
     /// The data key that has sealed its rows.
     key: KeyId,
+    created: KeptChanges,
 }
 
 /// A snapshot being received. Dropping it unfinished removes its database.
@@ -61,6 +68,7 @@ pub struct Transfer {
     shared: Arc<Shared>,
     position: LogPosition,
     conf_state: raftpb::ConfState,
+    free_bytes_at_start: u64,
     decoder: Decoder,
     loader: Loader,
     /// Declared after `loader`, so that the database is closed first.
@@ -83,6 +91,7 @@ impl Incoming {
         let shared = Arc::new(Shared {
             state_dir,
             received: Mutex::default(),
+            shortage: Mutex::default(),
             progress: AtomicU64::new(0),
         });
         Incoming { store, shared }
@@ -93,13 +102,23 @@ impl Incoming {
         self.shared.progress.load(Ordering::Relaxed)
     }
 
-    /// Starts a transfer. An earlier one must have been finished or dropped.
+    /// Starts a transfer, and deletes any received snapshot to make room for it. An earlier
+    /// transfer must have been finished or dropped.
     pub fn begin(&self, metadata: &raftpb::SnapshotMetadata) -> Result<Transfer, SnapshotError> {
-        self.shared.require_space(0)?;
-        let incoming = self.shared.state_dir.raft_incoming();
-        state_dir::create_dir(&incoming)?;
-        let directory = PartialDirectory(incoming.join(PARTIAL));
+        let databases = self.shared.state_dir.raft_db();
+        state_dir::create_dir(&databases)?;
+        let directory = PartialDirectory(databases.join(PARTIAL));
         remove(&directory.0)?;
+        self.discard_if(|_| true)?;
+
+        // The leader retries at once, and would otherwise fill the disk again and again.
+        let free_bytes = self.shared.free_bytes()?;
+        let is_still_short = |(too_few, failed_at): (u64, Instant)| {
+            free_bytes <= too_few && failed_at.elapsed() < SHORTAGE_BACKOFF
+        };
+        if free_bytes < RESERVE_BYTES || self.shared.shortage.lock().is_some_and(is_still_short) {
+            return Err(SnapshotError::Full);
+        }
 
         let active = self.store.db();
         let db = Db::create(&directory.0, &active.sealer().keys(), &active.options())?;
@@ -110,10 +129,24 @@ impl Incoming {
             shared: self.shared.clone(),
             position: LogPosition { index, term },
             conf_state: metadata.conf_state.clone().unwrap_or_default(),
+            free_bytes_at_start: free_bytes,
             decoder: Decoder::default(),
             loader: Loader::new(db, index),
             directory,
         })
+    }
+
+    /// Deletes the received snapshot if it ends at this `index` and `term`, and is not installed.
+    pub(crate) fn discard(&self, index: u64, term: u64) -> Result<(), SnapshotError> {
+        self.discard_if(|received| received.position == LogPosition { index, term })
+    }
+
+    fn discard_if(&self, is_due: impl FnOnce(&mut Received) -> bool) -> Result<(), SnapshotError> {
+        let mut slot = self.shared.received.lock();
+        if slot.take_if(is_due).is_some() {
+            remove(&self.shared.state_dir.raft_db().join(RECEIVED))?;
+        }
+        Ok(())
     }
 
     /// Durably installs the received snapshot while reads continue, and returns its membership.
@@ -134,7 +167,7 @@ impl Incoming {
         let number = read_active()? + 1;
 
         match self.activate(LogPosition { index, term }, number) {
-            Ok(Some(db)) => Ok(Some(self.store.replace_database(&db)?)),
+            Ok(Some((db, created))) => Ok(Some(self.store.replace_database(&db, created)?)),
             Ok(None) => Ok(None),
             // If only the last sync has failed, `ACTIVE` names the database, and a start needs it.
             Err(error) if is_cured_by_new_transfer(&error) && read_active()? != number => {
@@ -151,7 +184,7 @@ impl Incoming {
         &self,
         position: LogPosition,
         number: u64,
-    ) -> Result<Option<Arc<Db>>, SnapshotError> {
+    ) -> Result<Option<(Arc<Db>, KeptChanges)>, SnapshotError> {
         let dir = &self.shared.state_dir;
         let old = self.store.db();
         let path = active::database_path(dir, number);
@@ -160,7 +193,7 @@ impl Incoming {
         let Some(received) = slot.take_if(|received| received.position == position) else {
             return Ok(None);
         };
-        let source = dir.raft_incoming().join(RECEIVED);
+        let source = dir.raft_db().join(RECEIVED);
         // A rotation that began during the transfer would miss these rows, and drop their key.
         if received.key != old.sealer().current_key_id() {
             remove(&source)?;
@@ -184,28 +217,38 @@ impl Incoming {
             let file_error = file_error("sync the directory of", &path);
             Err(file_error(std::io::ErrorKind::StorageFull.into()))
         });
-        Ok(Some(db))
+        Ok(Some((db, received.created)))
     }
 }
 
 impl Shared {
-    /// Fails unless `bytes` more can be written without using the reserve.
-    fn require_space(&self, bytes: u64) -> Result<(), SnapshotError> {
-        if self.state_dir.free_bytes()? < RESERVE_BYTES + bytes {
-            return Err(SnapshotError::Full);
-        }
-        Ok(())
+    /// Returns the free space on the disk of the databases, which may have one of their own.
+    fn free_bytes(&self) -> Result<u64, StateDirError> {
+        state_dir::free_bytes(&self.state_dir.raft_db())
     }
 }
 
 impl Transfer {
+    /// Returns the snapshot's last entry.
+    pub(crate) fn position(&self) -> LogPosition {
+        self.position
+    }
+
     /// Writes the objects that a chunk completes. After an error, the transfer must be dropped.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         if chunk.len() > CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {} bytes", chunk.len())));
         }
-        let unflushed = self.loader.db().memtable_bytes();
-        self.shared.require_space(unflushed + chunk.len() as u64)?;
+
+        let unflushed = self.loader.db().memtable_bytes() + chunk.len() as u64;
+        if self.shared.free_bytes()? < RESERVE_BYTES + unflushed {
+            tracing::warn!(
+                free_mib = self.free_bytes_at_start >> 20,
+                "the leader's snapshot does not fit; free disk space on this manager"
+            );
+            *self.shared.shortage.lock() = Some((self.free_bytes_at_start, Instant::now()));
+            return Err(SnapshotError::Full);
+        }
 
         self.shared.progress.fetch_add(1, Ordering::Relaxed);
         let objects = self.decoder.push(chunk)?;
@@ -220,7 +263,7 @@ impl Transfer {
         let directory = self.directory;
         let (decoder, loader) = (self.decoder, self.loader);
         let cluster = decoder.finish()?;
-        let db = loader.finish().map_err(load_error)?;
+        let (db, created) = loader.finish().map_err(load_error)?;
 
         let membership = Membership {
             conf_state: self.conf_state,
@@ -239,11 +282,11 @@ impl Transfer {
         drop(db);
 
         let mut slot = self.shared.received.lock();
-        *slot = None;
         replace_directory(&directory.0, &directory.0.with_file_name(RECEIVED))?;
         *slot = Some(Received {
             position: self.position,
             key,
+            created,
         });
         Ok(())
     }
@@ -251,7 +294,15 @@ impl Transfer {
 
 /// Deletes the snapshots that an earlier process has left.
 pub(in crate::storage) fn clear(dir: &StateDir) -> Result<(), StateDirError> {
-    remove(&dir.raft_incoming())
+    // Version 0.9 kept them in a directory of their own.
+    remove(&dir.raft().join("incoming"))?;
+    remove(&dir.raft_db().join(PARTIAL))?;
+    remove(&dir.raft_db().join(RECEIVED))
+}
+
+/// Returns whether an entry of `raft/db` is a snapshot that is not installed.
+pub(in crate::storage) fn is_incoming(path: &Path) -> bool {
+    path.ends_with(PARTIAL) || path.ends_with(RECEIVED)
 }
 
 /// Returns whether an install can succeed if the leader sends the snapshot again. That transfer

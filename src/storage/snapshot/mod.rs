@@ -24,8 +24,8 @@ use crate::api::types::{ClusterSnapshot, Snapshot};
 use decode::{FIELD_STORE, field_of};
 
 pub use error::SnapshotError;
-pub(super) use incoming::clear as clear_incoming;
 pub use incoming::{Incoming, Transfer};
+pub(super) use incoming::{clear as clear_incoming, is_incoming};
 
 /// Target chunk size. A larger object gets a chunk of its own.
 const CHUNK_BYTES: usize = 256 * 1024;

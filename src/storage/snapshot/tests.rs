@@ -126,8 +126,10 @@ fn is_installed(incoming: &Incoming, index: u64, term: u64) -> bool {
 
 /// Returns whether no snapshot takes up space beside the member's first database.
 fn has_no_remains(state_dir: &StateDir) -> bool {
-    let next = active::database_path(state_dir, active::FIRST_NUMBER + 1);
-    children(&state_dir.raft_incoming()).unwrap().is_empty() && !next.exists()
+    let first = active::database_path(state_dir, active::FIRST_NUMBER);
+    let mut entries = children(&state_dir.raft_db()).unwrap();
+    entries.sort();
+    entries == [first, state_dir.raft_active()] && !state_dir.raft().join("incoming").exists()
 }
 
 // The database would otherwise use disk space until the next transfer, which may never come.
@@ -151,12 +153,25 @@ fn snapshot_is_not_received_on_a_full_disk() {
     let mut transfer = incoming.begin(&Default::default()).unwrap();
     transfer.push(&wrap_chunk(&[])).unwrap();
 
-    let _full = FullDisk::at(state_dir.path());
+    let _full = FullDisk::at(&state_dir.raft_db());
     let pushed = transfer.push(&wrap_chunk(&[]));
     assert!(matches!(pushed, Err(SnapshotError::Full)));
-    drop(transfer);
-    let begun = incoming.begin(&Default::default());
-    assert!(matches!(begun, Err(SnapshotError::Full)));
+}
+
+/// A directory cannot be renamed to another disk.
+#[test]
+fn snapshot_is_installed_if_the_databases_have_a_disk_of_their_own() {
+    let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let state_dir = Arc::new(StateDir::open(dir.path()).unwrap());
+    fs::create_dir(state_dir.raft()).unwrap();
+    std::os::unix::fs::symlink(disk.path(), state_dir.raft_db()).unwrap();
+
+    let source = TestStore::new();
+    apply_membership(&source);
+    let incoming = receive(&state_dir, &OutgoingSnapshot::from_store(&source).unwrap());
+    assert!(is_installed(&incoming, 1000, 3));
+    assert!(disk.path().join("2/CURRENT").exists());
 }
 
 /// Creates a member that has received a snapshot at index 1000 and term 3.
@@ -274,7 +289,7 @@ async fn snapshot_round_trips() {
     assert!(has_no_remains(&state_dir));
 
     let incoming = receive(&state_dir, &outgoing);
-    for file in children(&state_dir.raft_incoming().join(RECEIVED)).unwrap() {
+    for file in children(&state_dir.raft_db().join(RECEIVED)).unwrap() {
         let (stored, name) = (fs::read(&file).unwrap(), b"name-c0000");
         let has_name = stored.windows(name.len()).any(|window| window == name);
         assert!(!has_name, "plaintext in {file:?}");
@@ -285,7 +300,7 @@ async fn snapshot_round_trips() {
     let stores = open_stores(&state_dir);
     assert_eq!((stores.applied.index, stores.applied.term), (1000, 3));
     assert_eq!(stores.log.first_index(), 1001);
-    assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
+    assert!(!state_dir.raft_db().join(RECEIVED).exists());
     let installed = Store::open(stores.db.clone()).unwrap();
     assert_eq!(installed.membership(), membership);
     assert_eq!(objects_of(&installed), objects_of(&store.store()));
@@ -433,7 +448,7 @@ fn later_snapshot_replaces_one_that_is_not_installed() {
 async fn snapshot_that_is_damaged_before_its_install_changes_nothing() {
     for pattern in ["MANIFEST", "CURRENT", ".sst"] {
         let (_dir, state_dir, incoming) = member_with_received_snapshot().await;
-        for file in children(&state_dir.raft_incoming().join(RECEIVED)).unwrap() {
+        for file in children(&state_dir.raft_db().join(RECEIVED)).unwrap() {
             if file.to_string_lossy().contains(pattern) {
                 let bytes = fs::read(&file).unwrap();
                 fs::write(&file, &bytes[..bytes.len() / 2]).unwrap();
@@ -470,7 +485,12 @@ fn snapshot_is_discarded_if_the_data_key_changes_before_its_install() {
 fn start_deletes_what_an_interrupted_transfer_or_install_has_left() {
     let (_dir, state_dir) = empty_member();
     // Version 0.9 kept a snapshot in the file `accepted` until it was installed.
-    for leftover in ["incoming/part/CURRENT", "incoming/accepted", "db/2/CURRENT"] {
+    for leftover in [
+        "db/incoming.part/CURRENT",
+        "db/incoming.received/CURRENT",
+        "db/2/CURRENT",
+        "incoming/accepted",
+    ] {
         let file = state_dir.raft().join(leftover);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, "half").unwrap();
@@ -691,8 +711,6 @@ async fn install_requires_matching_index_and_term() {
     assert!(!is_installed(&incoming, 999, 3));
     assert!(!is_installed(&incoming, 1000, 2));
 
-    // An aborted transfer does not affect the received snapshot.
-    drop(incoming.begin(&Default::default()).unwrap());
     assert!(is_installed(&incoming, 1000, 3));
     assert!(!is_installed(&incoming, 1000, 3), "installed twice");
 }

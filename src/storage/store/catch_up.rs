@@ -36,27 +36,53 @@ pub(crate) struct CatchUp {
     pub changes: Vec<Change>,
 }
 
+/// The changes to keep. If there are too many, removals and recent changes are preferred.
+#[derive(Default)]
+pub(in crate::storage) struct KeptChanges(BTreeMap<(bool, u64, String), Change>);
+
+impl KeptChanges {
+    /// Notes an object of a snapshot as new, which it is to an empty store.
+    pub(super) fn add_created(&mut self, object: AnyObject) {
+        if TABLES.contains(&object.table()) {
+            self.add(Difference::Added(object));
+        }
+    }
+
+    fn add(&mut self, difference: Difference) {
+        if let Some(change) = to_change(difference) {
+            let version = change.object.meta().and_then(|meta| meta.version);
+            let index = version.unwrap_or_default().index;
+            let id = change.object.id().to_owned();
+            self.0
+                .insert((change.action == Action::Remove, index, id), change);
+        }
+        if self.0.len() > CHANGES_MAX {
+            self.0.pop_first();
+        }
+    }
+}
+
 impl CatchUp {
-    /// Compares two states. If they differ in too many objects, removals and recent changes are kept.
-    pub(super) fn between(old: &State, new: &State) -> Result<CatchUp, StoreError> {
-        let mut kept = BTreeMap::new();
-        for table in TABLES {
-            diff_table(table, &old.view, &new.view, &mut |_, difference| {
-                if let Some(change) = to_change(difference) {
-                    let version = change.object.meta().and_then(|meta| meta.version);
-                    let index = version.unwrap_or_default().index;
-                    let id = change.object.id().to_owned();
-                    kept.insert((change.action == Action::Remove, index, id), change);
-                }
-                if kept.len() > CHANGES_MAX {
-                    kept.pop_first();
-                }
-                ControlFlow::Continue(())
-            })?;
+    /// Compares two states. `created` has the objects of `new`, and saves a manager that joins from
+    /// reading them again.
+    pub(super) fn between(
+        old: &State,
+        new: &State,
+        created: KeptChanges,
+    ) -> Result<CatchUp, StoreError> {
+        let mut kept = created;
+        if old.applied.index > 0 {
+            kept = KeptChanges::default();
+            for table in TABLES {
+                diff_table(table, &old.view, &new.view, &mut |_, difference| {
+                    kept.add(difference);
+                    ControlFlow::Continue(())
+                })?;
+            }
         }
 
         // A new object may have the name of a removed one, so removals come first.
-        let mut changes = Vec::from_iter(kept.into_values());
+        let mut changes = Vec::from_iter(kept.0.into_values());
         changes.sort_by_key(|change| change.action != Action::Remove);
         Ok(CatchUp {
             from_index: old.applied.index,

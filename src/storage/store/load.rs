@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 
+use super::catch_up::KeptChanges;
 use super::overlay::TxChange;
 use super::summary::{DirtyRecords, Summary};
 use super::tx::{ReplayError, name_key};
@@ -38,6 +39,7 @@ pub(in crate::storage) struct Loader {
     last_rows: BTreeMap<Table, Key>,
     /// The kinds of the `Resource` objects.
     kinds: BTreeSet<String>,
+    created: KeptChanges,
 }
 
 impl Loader {
@@ -50,6 +52,7 @@ impl Loader {
             dirty: DirtyRecords::default(),
             last_rows: BTreeMap::new(),
             kinds: BTreeSet::new(),
+            created: KeptChanges::default(),
         }
     }
 
@@ -78,6 +81,8 @@ impl Loader {
             self.kinds
                 .extend(change.change.object.kind().map(str::to_owned));
             self.index_entries.extend(change.index);
+            self.created
+                .add_created(Arc::unwrap_or_clone(change.change).object);
         }
 
         // Of the summary, write only the name records now. Its other records are counts, which
@@ -90,7 +95,8 @@ impl Loader {
     }
 
     /// Checks the kinds of the resources, and writes the remaining index entries and the counts.
-    pub(in crate::storage) fn finish(mut self) -> Result<Arc<Db>, ReplayError> {
+    /// Returns the database, and its newest objects.
+    pub(in crate::storage) fn finish(mut self) -> Result<(Arc<Db>, KeptChanges), ReplayError> {
         // SwarmKit sends the `Resource` objects before the extensions that register their kinds.
         let is_registered = |kind: &String| self.is_name_taken(Table::Extension, kind);
         if !self.kinds.iter().all(is_registered) {
@@ -102,7 +108,7 @@ impl Loader {
         self.put_index_entries(&mut changes);
         self.summary.write(&self.dirty, &mut changes)?;
         commit(changes)?;
-        Ok(self.db)
+        Ok((self.db, self.created))
     }
 
     /// Rejects a name that the replay of a create would reject.

@@ -472,13 +472,17 @@ impl Store {
     ///
     /// Existing views keep the old database, which is removed when the last one is dropped.
     /// All subscriptions end, because a snapshot does not contain the changes that led to it.
-    pub(super) fn replace_database(&self, db: &Arc<Db>) -> Result<Membership, StoreError> {
+    pub(super) fn replace_database(
+        &self,
+        db: &Arc<Db>,
+        created: catch_up::KeptChanges,
+    ) -> Result<Membership, StoreError> {
         let old = self.inner.state.load_full();
         let new = Arc::new(State::load(db, self.inner.cache_bytes)?);
         let membership = rows::read_membership(&new.view)?;
 
         // The snapshot may be the cure for a damaged database, which must not keep it out.
-        match CatchUp::between(&old, &new) {
+        match CatchUp::between(&old, &new, created) {
             Ok(catch_up) => {
                 let mut stored = self.inner.catch_up.lock();
                 *stored = Some(catch_up.after(stored.take()));

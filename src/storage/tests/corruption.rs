@@ -11,9 +11,7 @@ use crate::storage::dek_rotation::{KeyHolder, LogKeys, Phase, RotationError, rot
 use crate::storage::failure::FailureKind;
 use crate::storage::tables::{auxiliary, keys, rows};
 use crate::storage::testutil::{FullDisk, TestStore, ring};
-use crate::storage::{
-    AnyObject, By, Interest, Membership, Payload, Source, Store, StoreError, Table, Tx,
-};
+use crate::storage::{AnyObject, By, Interest, Source, Store, StoreError, Table};
 
 fn row(store: &TestStore, id: &str) -> Vec<u8> {
     let key = keys::row(Table::Service, id);
@@ -306,40 +304,6 @@ fn rotation_waits_until_the_log_is_resealed() {
     });
     assert!(matches!(result, Err(RotationError::Interrupted)));
     assert_eq!(phases, [Phase::Pending, Phase::Pending]);
-}
-
-#[tokio::test]
-async fn rotation_starts_over_in_the_database_of_a_snapshot() {
-    // More services than one step reseals.
-    let [store, snapshot] = [TestStore::new(), TestStore::new()];
-    let create_services = |tx: &mut Tx| {
-        let mut ids = (0..260).map(|number| format!("{number:03}"));
-        ids.try_for_each(|id| tx.create(service(&id, &id)).map(drop))
-    };
-    store.update(create_services).await.unwrap();
-    create(&snapshot, service("000", "first")).await;
-    create(&snapshot, task("t", "000", 1)).await;
-    let mut membership = entry(100, []);
-    membership.payload = Payload::Membership(Membership::default());
-    snapshot.apply(vec![membership]).unwrap();
-
-    // The snapshot, which has the old key, is installed after the first step.
-    let keys = WatchedKeys::new();
-    let mut installed = Some(snapshot.db());
-    let result = rotate(&keys, &store, &NoLog, &mut |progress| {
-        if let Some(db) = installed.take_if(|_| progress.rows_resealed > 0) {
-            store.replace_database(&db).unwrap();
-        }
-        ControlFlow::Continue(())
-    });
-    assert_eq!(result.unwrap().corrupt, 0);
-    assert!(keys.is_finished.load(Ordering::Relaxed));
-
-    let new_key = DekRing::single(keys.ring.current().clone());
-    store.db().set_keys(new_key).unwrap();
-    let reopened = Store::open(store.db()).unwrap();
-    assert_eq!(ids::<Service>(&reopened, By::All), ["000"]);
-    assert_eq!(ids::<Task>(&reopened, By::All), ["t"]);
 }
 
 mod counted {

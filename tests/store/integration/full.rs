@@ -239,8 +239,8 @@ fn snapshot_that_meets_a_full_disk_changes_nothing_and_can_be_sent_again() {
     let incoming = Incoming::new(Arc::new(dir), store.clone());
     let free_space = |stage: &str| {
         assert_eq!(store.len(Table::Config), 0, "{stage}");
-        for remains in ["incoming/part", "incoming/received", "db/2"] {
-            assert!(!path.join("raft").join(remains).exists(), "{stage}");
+        for remains in ["incoming.part", "incoming.received", "2"] {
+            assert!(!path.join("raft/db").join(remains).exists(), "{stage}");
         }
         disk.remove_filler();
     };
@@ -248,6 +248,8 @@ fn snapshot_that_meets_a_full_disk_changes_nothing_and_can_be_sent_again() {
     // Leave the 96 MiB that a manager keeps free, plus half of the 20 MB of configs.
     disk.fill_leaving((96 + 10) << 20);
     assert!(matches!(send_chunks(&incoming), Err(SnapshotError::Full)));
+    let retry = incoming.begin(&SnapshotMetadata::default());
+    assert!(matches!(retry, Err(SnapshotError::Full)), "no more space");
     free_space("chunks");
 
     // A transfer writes no WAL, so it learns of a full disk only from a flush.

@@ -300,7 +300,7 @@ async fn engine_gets_a_stream_and_raft_learns_its_outcome() {
         assert_eq!(link.received_snapshots(), received);
     }
 
-    // A machine without a staging area cannot install it.
+    // A machine without a receiver cannot install it.
     for (incoming, is_installed) in [(None, false), (Some(link.incoming.clone()), true)] {
         let mut machine = StoreMachine::new(link.receiver_store.store(), incoming);
         let outcome = machine.install(index, TERM).unwrap();
