@@ -328,6 +328,7 @@ fn prepare_checkpoint(
     // A writable open flushes the WAL, which has the writes that raced with the checkpoint.
     let options = DbOptions {
         waits_for_write_back: true,
+        separates_tables: true,
         ..DbOptions::default()
     };
     let db = Db::open(database, ring, &options)?;
@@ -344,30 +345,26 @@ fn prepare_checkpoint(
     Ok(db.files_to_back_up()?)
 }
 
-/// Rewrites the checkpoint's files if they hold a deleted or overwritten value that may be secret.
-/// RocksDB keeps such a value until it compacts that file, and a backup holds the key to it. Skipped
-/// if that could leave less than `reserve_bytes` free.
+/// Rewrites the checkpoint's files of objects. RocksDB keeps a deleted or overwritten value until it
+/// compacts that file, and a backup holds the key to it. Skipped if that could leave less than
+/// `reserve_bytes` free.
 fn drop_deleted_secrets(db: &Db, reserve_bytes: u64) -> Result<(), BackupError> {
-    // A rewrite for one table usually cleans the others too, so the likeliest comes first.
-    const TABLES: [Table; 5] = [
-        Table::Resource,
-        Table::Service,
-        Table::Cluster,
-        Table::Secret,
-        Table::Config,
-    ];
-    for table in TABLES {
-        let (start, end) = ([table as u8], [table as u8 + 1]);
-        if !db.has_dead_values(ColumnFamily::Obj, &start[..]..&end)? {
-            continue;
-        }
+    let tables = db.table_files()?;
+    if let Err(error) = require_free(db.path(), reserve_bytes + object_bytes(&tables)) {
+        tracing::warn!(%error, "backup may hold remains of deleted secrets");
+        return Ok(());
+    }
 
-        let needed = reserve_bytes + object_bytes(&db.table_files()?);
-        if let Err(error) = require_free(db.path(), needed) {
-            tracing::warn!(%error, "backup may hold remains of deleted secrets");
-            return Ok(());
-        }
-        db.rewrite(ColumnFamily::Obj, &start[..]..&end)?;
+    const CONFIG: u8 = Table::Config as u8;
+    let rewrite = |start: u8, end: u8| db.rewrite(ColumnFamily::Obj, &[start][..]..&[end][..]);
+    rewrite(CONFIG + 1, u8::MAX)?;
+    rewrite(0, CONFIG)?;
+
+    // Configs can be most of the state. Their data never changes, so only a deletion leaves
+    // something behind, and no other table has deletions any more.
+    let has_deletions = |file: &TableFile| file.family == ColumnFamily::Obj && file.has_deletions;
+    if db.table_files()?.iter().any(has_deletions) {
+        rewrite(CONFIG, CONFIG + 1)?;
     }
     Ok(())
 }

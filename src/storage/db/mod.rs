@@ -18,7 +18,6 @@
 //! enabled only for indexes.
 
 pub(super) mod active;
-mod dead_values;
 mod error;
 mod lease;
 pub(super) mod manifest;
@@ -32,6 +31,7 @@ pub(super) mod view;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -147,6 +147,8 @@ pub struct TableFile {
     pub family: ColumnFamily,
     pub path: PathBuf,
     pub bytes: u64,
+    /// Whether it records a deletion. This or another file may then still hold the deleted value.
+    pub has_deletions: bool,
 }
 
 /// An open database. Thread-safe, but writers of rows must hold `Store::lock_applier`.
@@ -561,6 +563,21 @@ impl Db {
         Ok(())
     }
 
+    /// Rewrites the files that hold a range of keys, without the deleted and overwritten values
+    /// that no view needs.
+    pub(super) fn rewrite(&self, family: ColumnFamily, keys: Range<&[u8]>) -> Result<(), DbError> {
+        self.flush()?;
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(
+            self.family(family),
+            Some(keys.start),
+            Some(keys.end),
+            &options,
+        );
+        Ok(())
+    }
+
     /// Reads the latest value of a key.
     pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
         self.db
@@ -719,6 +736,7 @@ impl Db {
                 family: ColumnFamily::ALL.into_iter().find(has_name)?,
                 path: self.path.join(file.name.trim_start_matches('/')),
                 bytes: file.size as u64,
+                has_deletions: file.num_deletions > 0,
             })
         });
         Ok(files.collect())

@@ -25,6 +25,9 @@ pub struct DbOptions {
     /// Whether a write to a file waits for the writeback of earlier ones. That slows RocksDB down,
     /// but keeps it from queueing whole table files on a disk that a raft log needs too.
     pub waits_for_write_back: bool,
+    /// Whether the rows of one table can be rewritten without those of the others. A compaction
+    /// then splits the newest files of objects by table, and puts them on a level of their own.
+    pub separates_tables: bool,
 }
 
 impl Default for DbOptions {
@@ -34,6 +37,7 @@ impl Default for DbOptions {
             block_cache_bytes: 64 << 20,
             wal_bytes: 16 << 20,
             waits_for_write_back: false,
+            separates_tables: false,
         }
     }
 }
@@ -65,6 +69,8 @@ pub(super) fn database_options(options: &DbOptions) -> Options {
     // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
     db.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
+    // Only an abandoned snapshot transfer leaves writes that are in neither the WAL nor a table.
+    db = with_option(db, "avoid_flush_during_shutdown=true");
     if options.waits_for_write_back {
         db = with_option(db, "strict_bytes_per_sync=true");
     }
@@ -119,6 +125,13 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     // such as all those of an installed snapshot, in case they hold dead values. Leave that to the
     // ordinary compactions, unless none comes within a day.
     let mut cf = with_option(Options::default(), "bottommost_file_compaction_delay=86400");
+
+    if options.separates_tables && family == ColumnFamily::Obj {
+        // The first byte of a row's key is its table.
+        let partitioner = "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1}";
+        cf = with_option(cf, partitioner);
+        cf.set_level_compaction_dynamic_level_bytes(false);
+    }
 
     // Only 8 MiB by default, because even an idle RocksDB preallocates a slightly larger WAL. No
     // family gets less, since one full memtable flushes all families.

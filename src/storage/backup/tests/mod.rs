@@ -846,32 +846,109 @@ fn fuzz_backup() {
 }
 
 #[tokio::test]
-async fn backup_holds_no_remains_of_a_deleted_secret() {
-    use crate::api::types::Secret;
+async fn backup_holds_no_remains_of_a_deleted_or_overwritten_object() {
+    use crate::api::types::{Config, Secret, Service};
     use crate::storage::db::ColumnFamily;
     use crate::storage::tables::keys;
 
+    type Write = fn(&mut crate::storage::Tx) -> Result<(), crate::storage::StoreError>;
+    let cases: [(Table, Write); 3] = [
+        (Table::Secret, |tx| tx.delete::<Secret>("id")),
+        (Table::Config, |tx| tx.delete::<Config>("id")),
+        (Table::Service, |tx| {
+            let mut service = std::sync::Arc::unwrap_or_clone(tx.get::<Service>("id")?.unwrap());
+            service.pending_delete = true;
+            tx.update(service).map(drop)
+        }),
+    ];
+    for (table, write) in cases {
+        for is_compacted in [false, true] {
+            let (store, dir) = (TestStore::new(), tempfile::tempdir().unwrap());
+            create_one_of_each(&store).await;
+            if is_compacted {
+                store.db().flush_and_compact().unwrap();
+            }
+
+            let row = store.db().get(ColumnFamily::Obj, &keys::row(table, "id"));
+            let sealed = row.unwrap().unwrap();
+            let is_held_by_a_backup = |name: &str| {
+                let backup = back_up(&store, &dir.path().join(name), None).unwrap();
+                backup.manifest.files.iter().any(|file| {
+                    let bytes = fs::read(backup.path.join(&file.path)).unwrap();
+                    bytes.windows(sealed.len()).any(|window| window == sealed)
+                })
+            };
+            assert!(is_held_by_a_backup("before"));
+            store.update(write).await.unwrap();
+            assert!(!is_held_by_a_backup("after"), "{table:?} {is_compacted}");
+        }
+    }
+}
+
+/// Creates a config, a secret and a service with the ID `id`.
+async fn create_one_of_each(store: &TestStore) {
+    use crate::api::types::{Config, Secret, Service};
+
+    let create = |tx: &mut crate::storage::Tx| {
+        let id = || "id".to_owned();
+        tx.create(Config {
+            id: id(),
+            ..Default::default()
+        })?;
+        tx.create(Secret {
+            id: id(),
+            ..Default::default()
+        })?;
+        tx.create(Service {
+            id: id(),
+            ..Default::default()
+        })
+        .map(drop)
+    };
+    store.update(create).await.unwrap();
+}
+
+#[tokio::test]
+async fn backup_does_not_rewrite_older_configs_for_a_deleted_secret() {
+    use crate::api::types::{Config, Secret};
+    use crate::storage::db::ColumnFamily;
+
     let (store, dir) = (TestStore::new(), tempfile::tempdir().unwrap());
+    let config = Config {
+        id: "a".into(),
+        ..Default::default()
+    };
+    store.update(|tx| tx.create(config)).await.unwrap();
+    store.db().flush_and_compact().unwrap();
+    let mut files = store.db().table_files().unwrap();
+    files.retain(|file| file.family == ColumnFamily::Obj);
+    let older = files[0].path.file_name().unwrap().to_str().unwrap();
+
+    // The newest file now begins before that config, and ends after it.
+    let mut earlier = Config {
+        id: "0".into(),
+        ..Default::default()
+    };
+    earlier
+        .spec
+        .get_or_insert_default()
+        .annotations
+        .get_or_insert_default()
+        .name = "other".into();
+    store.update(|tx| tx.create(earlier)).await.unwrap();
     let secret = Secret {
-        id: "secret".into(),
+        id: "s".into(),
         ..Default::default()
     };
     store.update(|tx| tx.create(secret)).await.unwrap();
-    let row = keys::row(Table::Secret, "secret");
-    let sealed = store.db().get(ColumnFamily::Obj, &row).unwrap().unwrap();
-    let is_held_by_a_backup = |name: &str| {
-        let backup = back_up(&store, &dir.path().join(name), None).unwrap();
-        backup.manifest.files.iter().any(|file| {
-            let bytes = fs::read(backup.path.join(&file.path)).unwrap();
-            bytes.windows(sealed.len()).any(|window| window == sealed)
-        })
-    };
-    assert!(is_held_by_a_backup("before"));
-    store
-        .update(|tx| tx.delete::<Secret>("secret"))
-        .await
-        .unwrap();
-    assert!(!is_held_by_a_backup("after"));
+    store.update(|tx| tx.delete::<Secret>("s")).await.unwrap();
+
+    let backup = back_up(&store, dir.path(), None).unwrap();
+    let copied = &backup.manifest.files;
+    assert!(
+        copied.iter().any(|file| file.path.ends_with(older)),
+        "{copied:?}"
+    );
 }
 
 #[tokio::test]
