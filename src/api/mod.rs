@@ -48,7 +48,7 @@ pub mod versions;
 pub mod warnings;
 
 /// The minor version to which this one can be downgraded in place.
-pub const PREVIOUS_VERSION: &str = "0.8";
+pub const PREVIOUS_VERSION: &str = "0.9";
 
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///
