@@ -53,7 +53,7 @@ fn assert_same_bytes<R: Record>(
 fn records_of_earlier_releases_are_encoded_as_they_were() {
     let mut covered = BTreeSet::new();
     for version in [
-        "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0",
+        "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0",
     ] {
         let temp = tempfile::tempdir().unwrap();
         let archive = format!("tests/data/release-{version}/manager.tar.gz");
@@ -91,6 +91,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             RestoredNode: |it, _| &it.node_id;
             RootKeyReencryption: |_, _| ();
             ScheduleState: |_, id| id;
+            SharedDirectories: |it, _| &it.service;
             StoredUpdates: |_, id| id;
             VolumePin: |it, _| &it.service;
             VolumesWithOptions: |_, id| id;
@@ -99,7 +100,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
         assert!(!view.history_salt().unwrap().is_empty());
         covered.extend(rows);
     }
-    assert_eq!(covered.len(), 18, "{covered:?}");
+    assert_eq!(covered.len(), 20, "{covered:?}");
 }
 
 #[test]
@@ -116,12 +117,6 @@ fn tables_without_frozen_records_keep_their_names_and_type_urls() {
         "s",
         "credential-version.credential-s",
         "swarmmanager.v1.CredentialVersion",
-    );
-    check(
-        RootKeyReencryption {},
-        (),
-        "root-key.root-key-reencryption",
-        "google.protobuf.Empty",
     );
     let names = vec!["a".into(), "b".into()];
     check(

@@ -19,6 +19,7 @@ const RELEASE_0_6_0: Fixture = Fixture("release-0.6.0", 1_798_793_354);
 const RELEASE_0_7_0: Fixture = Fixture("release-0.7.0", 1_798_872_766);
 const RELEASE_0_8_0: Fixture = Fixture("release-0.8.0", 1_798_971_411);
 const RELEASE_0_9_0: Fixture = Fixture("release-0.9.0", 1_799_077_177);
+const RELEASE_0_10_0: Fixture = Fixture("release-0.10.0", 1_799_153_903);
 const UNTIDY_0_9_0: Fixture = Fixture("untidy-0.9.0", 1_799_129_891);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
@@ -91,6 +92,7 @@ fn earlier_backups_verify_although_their_certificates_have_expired() {
         RELEASE_0_7_0,
         RELEASE_0_8_0,
         RELEASE_0_9_0,
+        RELEASE_0_10_0,
     ] {
         let node = unpack(fixture, &[]);
         node.set_clock(THIRTY_YEARS_SECS);
@@ -452,4 +454,41 @@ fn backups_of_0_9_0_are_restored() {
     offline(&node, "restore encrypted-backup state");
 
     assert_serves_without_backup_mount(&mut node);
+}
+
+/// Asserts that `state` has the records of [`RELEASE_0_10_0`], and that a manager serves them.
+fn assert_serves_directories(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+    let shared = offline(node, "ls state shared-directories");
+    assert_contains(&shared, "/srv/fixture/share/media");
+    // The header, and a line for each node.
+    assert_eq!(
+        offline(node, "ls state removed-node").lines().count(),
+        1 + 101
+    );
+
+    assert_serves_without_backup_mount(node);
+    let volumes = node.ctl(&["volume", "ls"]);
+    assert_contains(&volumes, "/srv/db");
+    assert_contains(&volumes, "scratch");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn state_directory_of_0_10_0_starts() {
+    let mut node = unpack(RELEASE_0_10_0, &[]);
+    assert_serves_directories(&mut node);
+    assert_contains(&node.ctl(&["config", "ls"]), "unflushed");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn backups_of_0_10_0_are_restored() {
+    let mut node = unpack(RELEASE_0_10_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+
+    assert_serves_directories(&mut node);
 }
