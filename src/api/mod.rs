@@ -50,6 +50,9 @@ pub mod warnings;
 /// The minor version to which this one can be downgraded in place.
 pub const PREVIOUS_VERSION: &str = "0.9";
 
+/// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
+pub const LISTED_REVOCATIONS_MAX: usize = 10_000;
+
 /// Package `docker.swarmkit.v1`: objects, specs and services of the swarm API.
 ///
 /// Sub-messages are `Option`s. For those that are non-nullable in SwarmKit, `None` is equivalent to

@@ -7,6 +7,7 @@ use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
+use swarm_manager::api::LISTED_REVOCATIONS_MAX;
 use swarm_manager::api::admin::RevertObstacle;
 use swarm_manager::api::labels::{AFFINITY_LABEL, AFTER_LABEL};
 use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
@@ -397,7 +398,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     }
 
     check_engines_can_join(findings, state, inventory);
-    check_revocations(findings, inventory);
+    check_revocations(findings, state, inventory);
     check_lost_features(findings, state, inventory);
 }
 
@@ -451,11 +452,16 @@ fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &In
     );
 }
 
-/// Number of revocations that the cluster object can hold.
-pub(super) const LISTED_REVOCATIONS_MAX: usize = 10_000;
+/// The version in the description of a `swarmd` that was built with this program.
+pub(super) const THIS_VERSION: &str = concat!("swarmd/", env!("CARGO_PKG_VERSION"));
+
+fn managers_run_this_version(state: &State) -> bool {
+    let mut managers = state.swarmd_managers();
+    managers.all(|manager| manager.description().engine().engine_version == THIS_VERSION)
+}
 
 /// Checks that an Engine leader would refuse the revoked certificates.
-fn check_revocations(findings: &mut Findings, inventory: &Inventory) {
+fn check_revocations(findings: &mut Findings, state: &State, inventory: &Inventory) {
     // Only a `swarmd` leader can list removed nodes. An Engine usually leads when an interrupted
     // revert is resumed, so this is only a note; as a risk it would block the resumption.
     let are_revocations_unchecked = inventory.removed_nodes.is_none();
@@ -466,11 +472,12 @@ fn check_revocations(findings: &mut Findings, inventory: &Inventory) {
         "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
     );
 
-    // The leader copies revocations into the cluster object when it promotes the Engines, so only
-    // an excess is at risk.
+    // A manager of this version copies revocations into the cluster object when it promotes the
+    // Engines, so only an excess is at risk. One of another version may not.
+    let are_copied = managers_run_this_version(state);
     let removed = inventory.removed_nodes.iter();
     let removed = removed
-        .filter(|ids| ids.len() > LISTED_REVOCATIONS_MAX)
+        .filter(|ids| !are_copied || ids.len() > LISTED_REVOCATIONS_MAX)
         .flatten();
     let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
@@ -576,12 +583,16 @@ fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inven
         inventory.service_names(|service| is_host_image(&service.spec().task().container().image)),
         "Remove these services.",
     );
+
+    // The `swarmd` of a pair is hidden from the operator, so the leader drains it.
+    let drains_pairs = managers_run_this_version(state);
     findings.add(
         Severity::Blocker,
         "Engines would schedule containers on swarmd workers",
         node_names(state, |node| {
             is_swarmd(node)
                 && !is_manager(node)
+                && !(drains_pairs && pair::engine_id(node).is_some())
                 && node.spec().availability() == Availability::Active
         }),
         "Drain them.",

@@ -379,17 +379,6 @@ impl Client {
             Step::PromoteEngines(_) => {
                 let request = PromoteEnginesRequest {};
                 self.migration()?.promote_engines(request).await?;
-
-                // That has listed the revocations where Engines look for them. The plan has named
-                // those for which the list has no room.
-                let removed = self.removed_nodes().await?.unwrap_or_default();
-                let listed = self.cluster().await?.blacklisted_certificates;
-                anyhow::ensure!(
-                    listed.len() >= super::checks::LISTED_REVOCATIONS_MAX
-                        || removed.iter().all(|id| listed.contains_key(id)),
-                    "cannot revert: Engines would accept the certificates of removed nodes; run \
-                     `swarmctl ca rotate`, and then revert again"
-                );
             }
             Step::DemoteSwarmd { id, .. } => {
                 let node = state.node(id);

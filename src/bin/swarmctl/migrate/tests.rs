@@ -41,7 +41,7 @@ pub(super) fn mixed_group() -> State {
         let mut engine = manager(&format!("e{host}"), "26.1", &format!("10.0.0.{host}:2377"));
         let mut swarmd = manager(
             &format!("s{host}"),
-            "swarmd/1",
+            super::checks::THIS_VERSION,
             &format!("10.0.0.{host}:2378"),
         );
         pair::link(&mut swarmd, &mut engine);
@@ -344,6 +344,21 @@ fn port_and_quorum_margin_are_checked_before_any_swarmd_joins() {
 }
 
 #[test]
+fn active_swarmd_worker_blocks_a_revert_unless_it_is_paired() {
+    let mut state = mixed_group();
+    demote(node(&mut state, "s2"));
+    demote(node(&mut state, "e2"));
+    let is_blocked = |state: &State| {
+        let findings = finding_summaries(ToEngines, state, &Inventory::default());
+        findings.iter().any(|it| it.contains("on swarmd workers"))
+    };
+    assert!(!is_blocked(&state));
+
+    pair::unlink(node(&mut state, "s2"));
+    assert!(is_blocked(&state));
+}
+
+#[test]
 fn revert_finds_revocations_that_engines_would_ignore() {
     let mut inventory = Inventory {
         removed_nodes: Some(vec!["unlisted".into()]),
@@ -352,7 +367,20 @@ fn revert_finds_revocations_that_engines_would_ignore() {
     // Engines know only the revocations in the cluster object, which the revert fills up.
     assert!(finding_summaries(ToEngines, &mixed_group(), &inventory).is_empty());
 
-    for id in (0..super::checks::LISTED_REVOCATIONS_MAX).map(|number| number.to_string()) {
+    // Version 0.9 does not fill it up.
+    let mut downgraded = mixed_group();
+    let swarmd = downgraded
+        .nodes
+        .iter_mut()
+        .find(|node| super::steps::is_swarmd(node));
+    let description = swarmd.unwrap().description.get_or_insert_default();
+    description.engine.get_or_insert_default().engine_version = "swarmd/0.9.0".into();
+    assert_eq!(
+        finding_summaries(ToEngines, &downgraded, &inventory),
+        ["Risk: Engines would accept the certificates of removed nodes: unlisted"]
+    );
+
+    for id in (0..swarm_manager::api::LISTED_REVOCATIONS_MAX).map(|number| number.to_string()) {
         let blacklist = &mut inventory.cluster.blacklisted_certificates;
         blacklist.insert(id.clone(), BlacklistedCertificate::default());
         inventory.removed_nodes.get_or_insert_default().push(id);

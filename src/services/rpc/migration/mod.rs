@@ -274,27 +274,10 @@ impl MigrationService {
         removed.await.map(drop).map_err(store_status)
     }
 
-    /// Drains each `swarmd` manager and promotes its paired Engine, if it has one.
+    /// Prepares the cluster for an Engine leader, and promotes the Engines.
     fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
         list_for_engines(tx)?;
-        for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
-            if is_docker_engine(&node) {
-                continue;
-            }
-            if let Some(id) = pair::engine_id(&node)
-                && let Some(engine) = tx.get::<Node>(id)?
-            {
-                check_engine_promotion(tx, &engine, self.allow_engine_managers)?;
-                set_role(tx, id, NodeRole::Manager)?;
-            }
-
-            // Unless drained, the `swarmd` node would be assigned containers by an Engine leader.
-            let mut node = Arc::unwrap_or_clone(node);
-            node.spec
-                .get_or_insert_default()
-                .set_availability(Availability::Drain);
-            tx.update(node)?;
-        }
+        drain_and_promote(tx, self.allow_engine_managers)?;
 
         // Extend the heartbeat timeout now, not after the commit, because the transaction may
         // commit even if this call is cancelled or fails. If it does not commit, the only effect is
@@ -302,6 +285,31 @@ impl MigrationService {
         self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         Ok(())
     }
+}
+
+/// Drains each `swarmd` that is a manager or paired, and promotes the Engines of the managers.
+fn drain_and_promote(tx: &mut Tx, allow_engine_managers: bool) -> ControlResult<()> {
+    for node in tx.find::<Node>(By::All)? {
+        let is_manager = node.role() == NodeRole::Manager;
+        if is_docker_engine(&node) || !(is_manager || pair::engine_id(&node).is_some()) {
+            continue;
+        }
+        if is_manager
+            && let Some(id) = pair::engine_id(&node)
+            && let Some(engine) = tx.get::<Node>(id)?
+        {
+            check_engine_promotion(tx, &engine, allow_engine_managers)?;
+            set_role(tx, id, NodeRole::Manager)?;
+        }
+
+        // Unless drained, the `swarmd` node would be assigned containers by an Engine leader.
+        let mut node = Arc::unwrap_or_clone(node);
+        node.spec
+            .get_or_insert_default()
+            .set_availability(Availability::Drain);
+        tx.update(node)?;
+    }
+    Ok(())
 }
 
 /// Sets both the desired and the observed role, which the role manager would do node by node.
@@ -407,5 +415,46 @@ impl LeaderService for MigrationService {
             term.cancel.cancelled().await;
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn revert_drains_the_swarmd_of_a_demoted_pair_and_leaves_its_engine_a_worker() {
+        let worker = |id: &str, version: &str| {
+            let mut node = Node {
+                id: id.into(),
+                ..Node::default()
+            };
+            let description = node.description.get_or_insert_default();
+            description.hostname = id.into();
+            description.engine.get_or_insert_default().engine_version = version.into();
+            node
+        };
+        let (mut swarmd, mut engine) = (worker("paired", "swarmd/1"), worker("engine", "28.0"));
+        pair::link(&mut swarmd, &mut engine);
+
+        let store = TestStore::new();
+        let revert = |tx: &mut Tx| {
+            for node in [swarmd, engine, worker("single", "swarmd/1")] {
+                tx.create(node)?;
+            }
+            drain_and_promote(tx, true)
+        };
+        store.update(revert).await.unwrap();
+
+        for (id, expected) in [
+            ("paired", Availability::Drain),
+            ("engine", Availability::Active),
+            ("single", Availability::Active),
+        ] {
+            let node = store.view(|view| view.get::<Node>(id)).unwrap().unwrap();
+            assert_eq!(node.spec().availability(), expected, "{id}");
+            assert_eq!(node.role(), NodeRole::Worker, "{id}");
+        }
     }
 }

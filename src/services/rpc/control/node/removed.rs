@@ -10,8 +10,6 @@
 //! enforce such a revocation, so the list may be much longer while one is a manager, and a revert
 //! [copies the overflowed revocations](list_for_engines) into it before it promotes any.
 
-use std::sync::Arc;
-
 use prost::Message as _;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
@@ -26,7 +24,7 @@ use crate::api::types::{
     BlacklistedCertificate, Certificate, Cluster, IssuanceStatus, Node, NodeDescription, NodeRole,
     NodeSpec, NodeStatus, RemoveNodeRequest,
 };
-use crate::api::{pair, time};
+use crate::api::{LISTED_REVOCATIONS_MAX, pair, time};
 use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
@@ -39,14 +37,9 @@ use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
 use crate::services::rpc::control::{ControlService, fetch, required};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
-use crate::storage::{
-    AnyObject, By, Derived, Query, ReadTx, Source, Store, StoreError, StoreObject as _, Subject,
-    Table, Tx,
-};
+use crate::storage::{By, Query, ReadTx, Source, Store, StoreError, Tx};
 
-/// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
-pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
-/// Length up to which that list grows while no Docker Engine is a manager.
+/// Length up to which the cluster's revocation list grows while no Docker Engine is a manager.
 pub(crate) const SHORT_LIST_MAX: usize = 100;
 /// Size of the cluster object above which a removal does not rewrite it. The removal of a pair
 /// writes it twice, beside both nodes.
@@ -73,6 +66,14 @@ pub(super) fn revoke(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
     let mut cluster = default_cluster(tx)?;
     let expiry = revocation_expiry(tx, &cluster, certificate_not_after(node))?;
 
+    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
+    let has_engine_manager = managers.iter().any(|manager| is_docker_engine(manager));
+    let length_max = if has_engine_manager {
+        LISTED_REVOCATIONS_MAX
+    } else {
+        SHORT_LIST_MAX
+    };
+
     let mut overflows = true;
     if can_rewrite(tx, &cluster, node) {
         // Purge first, so that this node's revocation and removal record are both kept even if its
@@ -81,7 +82,7 @@ pub(super) fn revoke(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
         purge_expired_revocations(tx, &mut cluster)?;
 
         let list = &mut cluster.blacklisted_certificates;
-        overflows = list.len() >= list_length_max(tx)?;
+        overflows = list.len() >= length_max;
         if !overflows {
             let expiry = Some(expiry);
             list.insert(node.id.clone(), BlacklistedCertificate { expiry });
@@ -91,7 +92,7 @@ pub(super) fn revoke(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
         }
     }
 
-    if overflows && list_length_max(tx)? == LISTED_REVOCATIONS_MAX {
+    if overflows && has_engine_manager {
         tracing::warn!(
             node_id = node.id,
             "Engine managers will not enforce a revocation; rotate the root CA"
@@ -121,14 +122,6 @@ fn can_rewrite(tx: &Tx, cluster: &Cluster, node: &Node) -> bool {
     let node_bytes = node.encoded_len() + node.spec().encoded_len();
     bytes <= REWRITTEN_CLUSTER_BYTES_MAX
         && tx.request_bytes() + bytes + node_bytes + REMOVAL_OVERHEAD_BYTES <= MAX_REQUEST_BYTES
-}
-
-fn list_length_max(tx: &Tx) -> Result<usize, StoreError> {
-    let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
-    if managers.iter().any(|manager| is_docker_engine(manager)) {
-        return Ok(LISTED_REVOCATIONS_MAX);
-    }
-    Ok(SHORT_LIST_MAX)
 }
 
 /// Copies the overflowed revocations into the cluster's list, where Docker Engine managers look for
@@ -194,23 +187,6 @@ fn if_overflowed(stored: StoredRemovedNode) -> Option<RemovedNode> {
     (info.certificate_expires_unix_seconds != 0).then_some(info)
 }
 
-/// The cluster object, which can be too large for the store's cache.
-#[derive(Default)]
-struct StoredCluster(Option<Arc<Cluster>>);
-
-impl Derived for StoredCluster {
-    const SUBJECTS: &'static [Subject] = &[Subject::Objects(Table::Cluster)];
-
-    fn observe(&mut self, _: Subject, id: &str, object: Option<&AnyObject>) {
-        self.0.take_if(|stored| stored.id == id);
-        if let Some(stored) = object.and_then(Cluster::from_any)
-            && stored.spec().annotations().name == cluster::DEFAULT_CLUSTER
-        {
-            self.0 = Some(Arc::clone(stored));
-        }
-    }
-}
-
 /// Returns a predicate that tests whether a node is revoked. The predicate runs for every request.
 ///
 /// A read error yields `UNAVAILABLE`, because the node would treat a denial as final.
@@ -231,7 +207,7 @@ fn is_revoked(view: &ReadTx, node_id: &str) -> Result<bool, StoreError> {
     if if_overflowed(view.record_or_default(node_id)?).is_some() {
         return Ok(true);
     }
-    let cluster = StoredCluster::read(view, |stored| stored.0.clone())?;
+    let cluster = cluster::default_cluster(view)?;
     Ok(cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id)))
 }
 

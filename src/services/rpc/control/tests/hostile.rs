@@ -8,11 +8,11 @@ use prost::Message;
 
 use super::networks::from_node;
 use super::*;
+use crate::api::LISTED_REVOCATIONS_MAX;
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::{ids, pair, time};
 use crate::services::model::node_limits::tests::{huge_description, huge_status, list_shapes};
 use crate::services::model::node_limits::{truncate_description, truncate_status};
-use crate::services::rpc::control::node::removed::LISTED_REVOCATIONS_MAX;
 
 fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();

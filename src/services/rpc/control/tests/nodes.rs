@@ -6,13 +6,13 @@ use prost_types::Timestamp;
 use raft_member_status::Reachability;
 
 use super::*;
+use crate::api::LISTED_REVOCATIONS_MAX;
 use crate::api::admin::nodes_server::Nodes as _;
 use crate::api::admin::{ListRemovedNodesRequest, RestoreNodeRequest};
 use crate::api::{pair, time};
 use crate::raft::transport::admission;
 use crate::services::controllers::orphans;
 use crate::services::rpc::control::node::gc::sweep;
-use crate::services::rpc::control::node::removed::LISTED_REVOCATIONS_MAX;
 use crate::services::testutil::scaled;
 
 const DAY: i64 = 86_400;
