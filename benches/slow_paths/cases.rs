@@ -167,11 +167,23 @@ async fn release_volumes(subject: &Subject, count: usize) -> Result<Cost> {
     subject.cost(work, release).await
 }
 
-/// Removes nodes that have all stopped, so that nobody reads the changes to the cluster object.
+/// Removes nodes that are all down, so that nobody reads the changes to the cluster object.
 async fn remove_nodes(subject: &Subject, count: usize) -> Result<Cost> {
     let fleet = subject.add_nodes(count).await?;
     let ids: Vec<String> = fleet.node_ids().map(str::to_owned).collect();
     fleet.stop().await;
+
+    // Only in a large cluster would the nodes' timeouts otherwise fall into the measurement.
+    retry(TIMEOUT, async || {
+        let request = ListNodesRequest::default();
+        let listed = subject.control.clone().list_nodes(request).await?;
+        let nodes = listed.into_inner().nodes;
+        let is_down = |node: &&Node| node.status().state() == node_status::State::Down;
+        let down = nodes.iter().filter(is_down).count();
+        ensure!(down >= count, "{down} of {count} nodes are down");
+        Ok(())
+    })
+    .await?;
 
     let remove = async {
         for node_id in ids {

@@ -64,7 +64,7 @@ pub struct Config {
     pub progress_timeouts: f64,
     /// How long a learner may make no progress before the leader removes it.
     pub learner_timeout: Duration,
-    /// The on-disk staging area for received snapshots. Only a sole member can do without one.
+    /// The receiver of snapshots. Only a sole member can do without one.
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
     pub on_fatal: OnFatal,

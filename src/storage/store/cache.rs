@@ -15,7 +15,8 @@ use crate::storage::tables::{AnyObject, Table};
 
 /// Number of shards for tasks; other objects get as many. Sharding reduces lock contention.
 const SHARDS: usize = 16;
-/// Objects with a larger encoded size (*payload*), typically secrets and configs, are not cached.
+/// Objects with a larger encoded size (*payload*), typically secrets and configs, are not cached,
+/// except the cluster object.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Estimated per-entry overhead: key, map slot and list links.
 const ENTRY_OVERHEAD_BYTES: usize = 256;

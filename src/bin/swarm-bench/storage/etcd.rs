@@ -8,13 +8,13 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 use http::uri::PathAndQuery;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 use super::{POLL_DELAY, TIMEOUT};
 use crate::cluster::unused_loopback_addr;
+use crate::requests::http_request;
 use crate::timing::retry;
 use swarm_manager::cli::connect::control_socket;
 
@@ -100,10 +100,8 @@ impl EtcdCluster {
     pub async fn wait_for_version(&self) -> Result<()> {
         let address = self.members[0].peer_url.trim_start_matches("http://");
         retry(TIMEOUT, async || {
-            let mut stream = TcpStream::connect(address).await?;
-            stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
-            let mut response = String::new();
-            stream.read_to_string(&mut response).await?;
+            let stream = TcpStream::connect(address).await?;
+            let response = http_request(stream, "GET", "/version", "").await?;
             ensure!(!response.contains("not_decided"), "etcd has no version");
             Ok(())
         })

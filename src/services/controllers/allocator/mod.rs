@@ -327,7 +327,10 @@ impl AllocatorLoop {
         }
 
         let mut state = self.state.lock();
-        state.host_subnets.clone_from(&self.host_subnets.lock());
+        state
+            .space
+            .host_subnets
+            .clone_from(&self.host_subnets.lock());
 
         if self.audit_due.take_if(|due| *due <= now.instant).is_some() {
             self.audited_revision = state.revision();

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -70,9 +69,7 @@ pub(super) struct State {
     queue: Queue,
     /// The subnets and VXLAN IDs of the allocated networks, in the cluster's address pools. Those
     /// pools are fixed when the cluster is created.
-    space: AddressSpace,
-    /// The subnets of the managers' hosts, which automatic subnets avoid.
-    pub host_subnets: Vec<IpNet>,
+    pub space: AddressSpace,
     unallocated: BTreeMap<String, UnallocatedNetwork>,
     /// The stored attachments of each node.
     nodes: HashMap<String, Vec<AttachmentKey>>,
@@ -479,7 +476,6 @@ impl State {
 
     /// Tells the address space which subnets and VXLAN IDs automatic allocation should avoid.
     fn update_avoided_subnets(&mut self, now: Instant) {
-        self.space.host_subnets.clone_from(&self.host_subnets);
         let retired = self.ledger.prune_retired(now).map(|network| &**network);
         let unallocated = self.unallocated.values().map(|entry| &*entry.network);
         self.space.avoid(retired.chain(unallocated));

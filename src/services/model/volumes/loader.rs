@@ -1,7 +1,7 @@
 //! Reads of only those volume records that a report needs.
 //!
 //! The records of removed services are kept, up to [`UNUSED_MAX`](super::homes::UNUSED_MAX) of them,
-//! so in an old cluster most records concern no task. Only the scheduler loads them all.
+//! so in an old cluster most records concern no task.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
