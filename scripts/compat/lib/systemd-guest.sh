@@ -398,29 +398,4 @@ other_dockers() {
     create web
 }
 
-old_pair() {
-    step "an upgrade adds the proxy to a pair whose manager serves the socket itself"
-    install
-    swarmd-pair enable >/dev/null
-    systemctl stop swarmd.socket swarmd-proxy.service swarmd.service
-    rm /usr/lib/systemd/system/swarmd-proxy.service /run/swarmd-docker.sock -f
-    sed -i /^Service=/d /usr/lib/systemd/system/swarmd.socket
-    sed -i /^ExecReload=/d /usr/lib/systemd/system/swarmd.service
-    sed -i 's/^Wants=.*/Requires=swarmd.socket\nAfter=swarmd.socket/; s/swarmd-docker.sock/docker.sock/' \
-        /usr/share/swarmd/pairing/swarmd.service.conf
-    systemctl daemon-reload
-    systemctl start swarmd
-    docker swarm init >/dev/null
-    create web "${mount_socket[@]}"
-    mounted=$(socket_of web)
-
-    install
-    wait_output --partial 1/1 docker -H "$mounted" service ls
-    assert_output --partial "Already paired" swarmd-pair enable
-    start_streams
-    systemctl restart swarmd
-    finish_streams
-    wait_output --partial 1/1 docker -H "$mounted" service ls
-}
-
 "$1"

@@ -170,12 +170,7 @@ pub async fn accept_volumes(
 
 pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
     let request = CheckDowngradeRequest {};
-    let mut response = match client(context).check_downgrade(request).await {
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            CheckDowngradeResponse::default()
-        }
-        response => response?.into_inner(),
-    };
+    let mut response = client(context).check_downgrade(request).await?.into_inner();
 
     // An operator may turn back in the middle of an upgrade. A leader of the previous version would
     // then check a downgrade to the version before that.
