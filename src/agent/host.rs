@@ -1,5 +1,6 @@
 //! Host information for the node description.
 
+use crate::api::naming::ENGINE_VERSION;
 use crate::api::types::{
     EngineDescription, NodeDescription, Platform, PluginDescription, Resources,
 };
@@ -32,7 +33,7 @@ pub(super) fn engine(plugins: &[(&str, &str)]) -> EngineDescription {
         name: name.to_owned(),
     });
     EngineDescription {
-        engine_version: format!("swarmd/{}", env!("CARGO_PKG_VERSION")),
+        engine_version: ENGINE_VERSION.to_owned(),
         plugins: plugins.collect(),
         ..Default::default()
     }

@@ -120,6 +120,9 @@ pub fn lower(name: &str) -> String {
         .collect()
 }
 
+/// The engine version with which this version of `swarmd` describes its node.
+pub const ENGINE_VERSION: &str = concat!("swarmd/", env!("CARGO_PKG_VERSION"));
+
 /// Reports whether a node has registered as a Docker Engine rather than as `swarmd`.
 pub fn is_docker_engine(node: &Node) -> bool {
     let version = node.description().engine().engine_version.as_str();

@@ -10,7 +10,7 @@ use serde::Serialize;
 use swarm_manager::api::LISTED_REVOCATIONS_MAX;
 use swarm_manager::api::admin::RevertObstacle;
 use swarm_manager::api::labels::{AFFINITY_LABEL, AFTER_LABEL};
-use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
+use swarm_manager::api::naming::{ENGINE_VERSION, STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::release;
@@ -452,12 +452,9 @@ fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &In
     );
 }
 
-/// The version in the description of a `swarmd` that was built with this program.
-pub(super) const THIS_VERSION: &str = concat!("swarmd/", env!("CARGO_PKG_VERSION"));
-
 fn managers_run_this_version(state: &State) -> bool {
     let mut managers = state.swarmd_managers();
-    managers.all(|manager| manager.description().engine().engine_version == THIS_VERSION)
+    managers.all(|manager| manager.description().engine().engine_version == ENGINE_VERSION)
 }
 
 /// Checks that an Engine leader would refuse the revoked certificates.
@@ -584,8 +581,10 @@ fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inven
         "Remove these services.",
     );
 
-    // The `swarmd` of a pair is hidden from the operator, so the leader drains it.
-    let drains_pairs = managers_run_this_version(state);
+    // The `swarmd` of a pair is hidden from the operator, so the leader drains it when it
+    // promotes the Engines.
+    let will_promote = state.paired_worker_engines().next().is_some();
+    let drains_pairs = will_promote && managers_run_this_version(state);
     findings.add(
         Severity::Blocker,
         "Engines would schedule containers on swarmd workers",

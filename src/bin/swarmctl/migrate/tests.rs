@@ -3,6 +3,7 @@
 
 use swarm_manager::api::admin::{MemberStatus, RevertObstacle, StatusResponse};
 use swarm_manager::api::labels::AFFINITY_LABEL;
+use swarm_manager::api::naming::ENGINE_VERSION;
 use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::*;
@@ -41,7 +42,7 @@ pub(super) fn mixed_group() -> State {
         let mut engine = manager(&format!("e{host}"), "26.1", &format!("10.0.0.{host}:2377"));
         let mut swarmd = manager(
             &format!("s{host}"),
-            super::checks::THIS_VERSION,
+            ENGINE_VERSION,
             &format!("10.0.0.{host}:2378"),
         );
         pair::link(&mut swarmd, &mut engine);
@@ -352,6 +353,10 @@ fn active_swarmd_worker_blocks_a_revert_unless_it_is_paired() {
         let findings = finding_summaries(ToEngines, state, &Inventory::default());
         findings.iter().any(|it| it.contains("on swarmd workers"))
     };
+    // Only the promotion of an Engine drains the pair.
+    assert!(is_blocked(&state));
+
+    demote(node(&mut state, "e1"));
     assert!(!is_blocked(&state));
 
     pair::unlink(node(&mut state, "s2"));
@@ -369,11 +374,9 @@ fn revert_finds_revocations_that_engines_would_ignore() {
 
     // Version 0.9 does not fill it up.
     let mut downgraded = mixed_group();
-    let swarmd = downgraded
-        .nodes
-        .iter_mut()
-        .find(|node| super::steps::is_swarmd(node));
-    let description = swarmd.unwrap().description.get_or_insert_default();
+    let description = node(&mut downgraded, "s1")
+        .description
+        .get_or_insert_default();
     description.engine.get_or_insert_default().engine_version = "swarmd/0.9.0".into();
     assert_eq!(
         finding_summaries(ToEngines, &downgraded, &inventory),
