@@ -322,7 +322,7 @@ mod bench {
         }
     }
 
-    /// Prints a line for each case, from which `scripts/chart` draws the chart in the tour.
+    /// Prints a line for each case, from which `scripts/chart` draws the chart of outages.
     fn measure(manager: &str, setup: Setup, drain: &str) {
         if !engine_available() || !Registry::available() {
             return;

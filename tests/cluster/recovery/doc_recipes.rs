@@ -362,7 +362,7 @@ pub fn only_backup(dir: &Path) -> PathBuf {
     backup
 }
 
-/// Runs the tour's failover example, with free ports in place of the printed ones.
+/// Runs the tutorial's failover example, with free ports in place of the printed ones.
 #[test]
 fn failover_example_works() {
     let (_, section) = GETTING_STARTED
