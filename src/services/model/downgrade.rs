@@ -9,6 +9,7 @@ use crate::api::naming::{is_directory, node_display_name};
 use crate::api::task;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, Node, Service};
+use crate::services::model::remedy::IN_STACK_FILE;
 use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::decision::Home;
 use crate::services::model::volumes::spec::{Affinity, Replica, is_database, names_node};
@@ -54,7 +55,8 @@ fn data_obstacles(view: &ReadTx, service: &Service) -> Result<Vec<String>, Store
     if policy.label.is_none() && is_database(spec) && orders.contains(&UpdateOrder::StartFirst) {
         found.push(format!(
             "service {name} would start a second database server on its data in an update; run \
-             `docker service update --update-order stop-first --rollback-order stop-first {name}`"
+             `docker service update --update-order stop-first --rollback-order stop-first \
+             {name}`{IN_STACK_FILE}"
         ));
     }
 
@@ -91,12 +93,13 @@ fn data_obstacles(view: &ReadTx, service: &Service) -> Result<Vec<String>, Store
         }
         (None, Some(home)) if task::replicas(service) > 1 => found.push(format!(
             "service {name} would not stay with {home}, nor its other replicas with theirs; give \
-             each a named volume too, or give it the label {AFFINITY_LABEL}=none if they may move"
+             each a named volume too, or give it the label {AFFINITY_LABEL}=none if they may \
+             move{IN_STACK_FILE}"
         )),
         (None, Some(home)) => found.push(format!(
             "service {name} would not stay with {home}; pin it with `docker service update \
              --constraint-add node.id=={} {name}`, or give it the label {AFFINITY_LABEL}=none if it \
-             may move",
+             may move{IN_STACK_FILE}",
             home.node_id
         )),
         _ => {}

@@ -21,7 +21,7 @@ pub use tasks::TaskRemedy;
 
 /// The reminder that follows a change of a service, which the next deploy would otherwise undo. A
 /// constraint that comes back could then move the service to a node without its data.
-const IN_STACK_FILE: &str = ", and make the same change in its stack file";
+pub(super) const IN_STACK_FILE: &str = ", and make the same change in its stack file";
 
 /// Number of down workers up to which they are more likely to be rebooting than to be gone for good.
 const REBOOTING_WORKERS_MAX: usize = 5;
