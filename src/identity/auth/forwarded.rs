@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::api::roles::Role;
 use crate::identity::tls::connect::Connection;
@@ -31,7 +31,7 @@ const HEADERS: [HeaderName; 6] = [
 ];
 
 /// Prefix of the error for a request that would be forwarded twice.
-pub(crate) const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:";
+const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:";
 
 /// The original caller, as a forwarding manager describes it. Blank for an anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -70,6 +70,12 @@ pub(crate) fn strip_metadata(headers: &mut HeaderMap) {
     for key in HEADERS {
         headers.remove(key);
     }
+}
+
+/// Returns whether `status` is a manager's refusal to forward a call again. It means that the leader
+/// has just changed, and says nothing about the request.
+pub(crate) fn is_second_redirect(status: &Status) -> bool {
+    status.code() == Code::ResourceExhausted && status.message().starts_with(REDIRECT_ERROR_PREFIX)
 }
 
 /// Sets the forwarding metadata from `connection`.
@@ -166,7 +172,8 @@ mod tests {
     fn already_forwarded_or_local_request_is_rejected() {
         let error =
             set_origin(&mut forged_headers(), &connection(Some(Role::Manager))).unwrap_err();
-        assert_eq!(error.code(), tonic::Code::ResourceExhausted);
+        assert_eq!(error.code(), Code::ResourceExhausted);
+        assert!(is_second_redirect(&error));
         assert_eq!(
             error.message(),
             "more than one redirect to leader from: 192.0.2.1:1"
@@ -207,6 +214,6 @@ mod tests {
         let mut worker = connection(Some(Role::Worker));
         Arc::make_mut(worker.subject.as_mut().unwrap()).node_id = "node\nother".into();
         let error = set_origin(&mut HeaderMap::new(), &worker).unwrap_err();
-        assert_eq!(error.code(), tonic::Code::InvalidArgument);
+        assert_eq!(error.code(), Code::InvalidArgument);
     }
 }

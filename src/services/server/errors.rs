@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use super::quota::Holder;
 use crate::identity::auth::audit::warn_limited;
+use crate::identity::auth::forwarded::is_second_redirect;
 use crate::storage::metrics::registered;
 
 /// The parts of a long error message that are kept. The start names the operation, and the end has
@@ -29,10 +30,11 @@ pub(crate) static REFUSALS: LazyLock<Option<prometheus::IntCounterVec>> = LazyLo
 
 /// Returns whether `status` blames the request, as invalid or over a limit.
 pub(super) fn is_refusal(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::ResourceExhausted | Code::InvalidArgument
-    )
+    match status.code() {
+        Code::InvalidArgument => true,
+        Code::ResourceExhausted => !is_second_redirect(status),
+        _ => false,
+    }
 }
 
 /// Counts a refusal, and logs it at a limited rate. `method` is a gRPC path or `connection`.
@@ -90,6 +92,16 @@ mod tests {
 
     use super::*;
     use crate::services::server::streaming::trailers;
+
+    #[test]
+    fn change_of_leader_is_not_blamed_on_the_request() {
+        let redirect = "more than one redirect to leader from: 192.0.2.1:1";
+        assert!(!is_refusal(&Status::resource_exhausted(redirect)));
+        assert!(!is_refusal(&Status::unavailable("no leader")));
+
+        assert!(is_refusal(&Status::resource_exhausted("too many calls")));
+        assert!(is_refusal(&Status::invalid_argument(redirect)));
+    }
 
     #[tokio::test]
     async fn long_messages_keep_their_start_and_end() {

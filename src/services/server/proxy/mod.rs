@@ -334,12 +334,8 @@ fn is_from_non_leader(response: &Response<Body>) -> bool {
     if response.headers().contains_key(METADATA_RETRY_SAFE) || is_local_read_response(response) {
         return true;
     }
-    Status::from_header_map(response.headers()).is_some_and(|status| {
-        status.code() == Code::ResourceExhausted
-            && status
-                .message()
-                .starts_with(forwarded::REDIRECT_ERROR_PREFIX)
-    })
+    Status::from_header_map(response.headers())
+        .is_some_and(|status| forwarded::is_second_redirect(&status))
 }
 
 /// Fails with a clearer error if a call to a `swarmmanager.*` service, which SwarmKit does not
