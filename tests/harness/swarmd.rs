@@ -5,6 +5,7 @@ use super::isolation::is_isolated;
 use super::lan::{Host, command_on};
 use super::process::Process;
 use super::{TIMEOUT, bounded_command, cleanup, eventually, free_port};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -297,23 +298,30 @@ impl Swarmd {
     /// Sends SIGTERM and returns the exit status and how long the shutdown took.
     pub fn stop(&mut self) -> (ExitStatus, Duration) {
         let started = std::time::Instant::now();
-        self.signal(rustix::process::Signal::TERM);
+        self.signal(Signal::TERM);
         (self.wait_exit(), started.elapsed())
     }
 
     /// Suspends the process until [`Swarmd::thaw`].
     pub fn freeze(&self) {
-        self.signal(rustix::process::Signal::STOP);
+        self.signal(Signal::STOP);
+
+        // The other threads run on until the one that gets the signal is scheduled. On a busy
+        // machine, that is long enough to acknowledge a write.
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(self.process_id()), options).expect("wait until swarmd has stopped");
     }
 
     pub fn thaw(&self) {
-        self.signal(rustix::process::Signal::CONT);
+        self.signal(Signal::CONT);
     }
 
-    pub fn signal(&self, signal: rustix::process::Signal) {
-        let child = self.child.as_ref().expect("the node is running");
-        let pid = rustix::process::Pid::from_child(child);
-        rustix::process::kill_process(pid, signal).expect("signal swarmd");
+    pub fn signal(&self, signal: Signal) {
+        kill_process(self.process_id(), signal).expect("signal swarmd");
+    }
+
+    fn process_id(&self) -> Pid {
+        Pid::from_child(self.child.as_ref().expect("the node is running"))
     }
 
     /// Starts a stopped or newly prepared node and waits until it is ready.
