@@ -112,9 +112,10 @@ pub(super) fn needed_service(spec: &TaskSpec) -> Option<&str> {
 /// The data that one task has written to a volume, named by the task's ID.
 pub(super) type Row = String;
 
-/// A named local volume, as one task mounts it.
+/// A named local volume or a host directory, as one task mounts it.
 pub(super) struct VolumeMount {
     pub name: String,
+    pub is_directory: bool,
     pub is_writable: bool,
     pub is_per_slot: bool,
 }
@@ -126,10 +127,17 @@ pub(super) fn volume_mounts(spec: &TaskSpec, slot: u64) -> Vec<VolumeMount> {
         .filter(|mount| !mount.source.ends_with(".sock"))
         .map(|mount| VolumeMount {
             name: mount.source.replace(SLOT_TEMPLATE, &slot.to_string()),
+            is_directory: mount.r#type() == mount::Type::Bind,
             is_writable: !mount.readonly,
             is_per_slot: mount.source.contains(SLOT_TEMPLATE),
         })
         .collect()
+}
+
+/// Returns the mounts of a task without its host directories.
+pub(super) fn named_volumes(task: &Task) -> impl Iterator<Item = VolumeMount> {
+    let mounts = volume_mounts(task.spec(), task.slot).into_iter();
+    mounts.filter(|mount| !mount.is_directory)
 }
 
 /// Returns true for [`FILLED_VARIABLE`], whether or not it has been filled in.

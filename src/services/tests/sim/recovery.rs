@@ -23,6 +23,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::remedy::{Remedy, Retry, TaskRemedy};
+use crate::services::monitor::Problem;
 use crate::services::testutil::{is_held, is_stopped};
 
 /// Number of times that the check waits for [`REACTION_TIME`] before it gives up.
@@ -274,6 +275,13 @@ async fn treat(sim: &mut Simulation, name: &str) -> tonic::Result<String> {
                 .update(name, |spec| spec.endpoint = None)
                 .await?;
         }
+        return doctor::follow(sim, problem).await;
+    }
+
+    // A job or a release command waits for a node that is down, until an operator drains that node.
+    let waits_for_node =
+        |it: &&Problem| matches!(it.remedies.last(), Some(Remedy::GiveUpTasks { .. }));
+    if let Some(problem) = findings.iter().find(waits_for_node) {
         return doctor::follow(sim, problem).await;
     }
 

@@ -116,6 +116,14 @@ impl Data {
             return;
         }
 
+        // If a host directory has several homes, any of them will do.
+        let is_home = |owner: &Owner| {
+            owner.volume == mount.name && self.may_start_on(&task.node_id, owner, facts, hosts)
+        };
+        if mount.is_directory && self.claims.keys().any(is_home) {
+            return;
+        }
+
         let created = facts.created(task);
         for (owner, claim) in &self.claims {
             let Some(service) = facts.services.get(&owner.service) else {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-use super::super::host::{Host, Phase, host_ports, task_name, volume_mounts};
+use super::super::host::{Host, Phase, host_ports, named_volumes, task_name};
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{
     COMMIT_TIME_MAX, Facts, Revision, is_active, is_open, is_serving, is_wanted, replicas, runs_on,
@@ -121,7 +121,7 @@ impl Replacements {
 
         // Preparing a task mounts its volumes, and each may be a disk that only one host can hold.
         if new.status().state() >= TaskState::Assigned {
-            return new.node_id != old.node_id && !volume_mounts(new.spec(), new.slot).is_empty();
+            return new.node_id != old.node_id && named_volumes(new).next().is_some();
         }
 
         // The successor has no node. A drain stops a replica that no other node can take.
@@ -340,7 +340,8 @@ fn has_other_node(task: &Task, facts: &Facts) -> bool {
 }
 
 /// Checks that a host, which mounts volumes as it prepares a task, takes none from a replica that
-/// still serves on another host. Any of them may be a disk that moves between hosts.
+/// still serves on another host. Any of them may be a disk that moves between hosts. A host
+/// directory is mounted only when the container starts.
 pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
     let preparing = host
         .containers
@@ -350,16 +351,15 @@ pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
         .filter_map(|it| facts.tasks.get(&it.task.id))
         .filter(|it| is_wanted(it))
     {
-        for mount in volume_mounts(new.spec(), new.slot) {
+        for mount in named_volumes(new) {
             // Start-first, or several replicas with one volume, already mount it on several hosts.
             let is_exclusive = |it: &Revision| {
                 !it.has_start_first() && (mount.is_per_slot || replicas(&it.service) == Some(1))
             };
             let holds = |old: &Task| {
-                let mut mounts = volume_mounts(old.spec(), old.slot).into_iter();
                 is_serving(old)
                     && old.node_id != new.node_id
-                    && mounts.any(|it| it.name == mount.name)
+                    && named_volumes(old).any(|it| it.name == mount.name)
             };
 
             // A job's task is never paired with a predecessor that it has to replace.
