@@ -190,7 +190,7 @@ async fn run_writes(
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while remaining
-                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| {
+                    .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| {
                         remaining.checked_sub(1)
                     })
                     .is_ok()

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -91,7 +91,7 @@ impl Remotes {
     }
 
     /// Selects a manager whose node ID and address are not in `excludes`.
-    fn select<R: Rng>(&self, excludes: &[&str], rng: &mut R) -> Result<Remote, NoRemotes> {
+    fn select<R: RngExt>(&self, excludes: &[&str], rng: &mut R) -> Result<Remote, NoRemotes> {
         let is_excluded = |name: &str| excludes.contains(&name);
         let mut candidates: Vec<(&Remote, &i64)> = self.weights.iter().collect();
         candidates

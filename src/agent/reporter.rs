@@ -251,7 +251,7 @@ async fn report(channel: &mut ReportChannel, batch: &[(String, TaskStatus)]) -> 
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use tokio::sync::mpsc;
 
     use super::*;

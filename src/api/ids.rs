@@ -3,7 +3,7 @@
 //! IDs come from an OS-seeded generator and are not checked for collisions. The store accepts any
 //! string as an ID; use [`is_valid_id`] where input must have the generated format.
 
-use rand::RngCore;
+use rand::Rng;
 
 pub(crate) const ID_LEN: usize = 25;
 

@@ -275,7 +275,7 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;

@@ -8,7 +8,7 @@
 use super::registers::{Client, Endpoint, Failure, Kind, Register, Stored};
 use super::swarmd::Swarmd;
 use super::watches::{Watch, Watchers};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

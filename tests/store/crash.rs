@@ -2,7 +2,7 @@
 
 use crate::member::{Member, create_node_key, service};
 use crate::scale::scaled;
-use rand::Rng;
+use rand::RngExt;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};

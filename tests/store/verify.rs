@@ -4,7 +4,7 @@ use crate::member::{Member, create_node_key, read_files};
 use crate::scale::scaled;
 use crate::tools::{EXIT_CORRUPT, assert_contains, path_text, stderr, stdout, swarm_db};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};

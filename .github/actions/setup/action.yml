@@ -6,7 +6,7 @@ runs:
   steps:
     - uses: dtolnay/rust-toolchain@master
       with:
-        toolchain: "1.95"
+        toolchain: "1.100"
         components: clippy, rustfmt
     - uses: mamba-org/setup-micromamba@v2
       with:

@@ -10,7 +10,7 @@
 use std::fmt;
 
 use cbc::cipher::block_padding::Pkcs7;
-use cbc::cipher::{BlockDecryptMut, KeyIvInit};
+use cbc::cipher::{BlockModeDecrypt, KeyIvInit};
 use crypto_secretbox::aead::{Aead, KeyInit};
 use crypto_secretbox::{Key, Nonce, XSalsa20Poly1305};
 use data_encoding::{BASE64, BASE64URL};
@@ -257,7 +257,7 @@ fn open_fernet(token: &[u8], key: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
 
     let (iv, ciphertext) = signed[HEADER_BYTES..].split_at(IV_BYTES);
     let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(encryption_key, iv).ok()?;
-    let plain = cipher.decrypt_padded_vec_mut::<Pkcs7>(ciphertext).ok()?;
+    let plain = cipher.decrypt_padded_vec::<Pkcs7>(ciphertext).ok()?;
     Some(Zeroizing::new(plain))
 }
 

@@ -7,13 +7,14 @@
 //! hold a data encryption key under authenticated encryption with the same password (see `dek`).
 
 use cbc::cipher::block_padding::Pkcs7;
-use cbc::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
+use cbc::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use der::asn1::OctetStringRef;
 use der::{Decode, Encode};
 use md5::{Digest as _, Md5};
-use pkcs8::EncryptedPrivateKeyInfo;
+use pkcs8::EncryptedPrivateKeyInfoRef;
 use pkcs8::pkcs5::EncryptionScheme;
-use pkcs8::pkcs5::pbes2::{self, Kdf, Pbkdf2Params, Pbkdf2Prf};
+use pkcs8::pkcs5::pbes2::{self, Kdf, Pbkdf2Params, Pbkdf2Prf, Salt};
 use zeroize::Zeroizing;
 
 use crate::identity::pki::pem::Block;
@@ -45,7 +46,7 @@ pub(crate) fn is_encryption_header(name: &str) -> bool {
 
 /// Returns whether a PEM block holds an encrypted key, regardless of its label.
 pub(crate) fn is_encrypted(block: &Block) -> bool {
-    dek_info(block).is_some() || EncryptedPrivateKeyInfo::from_der(&block.der).is_ok()
+    dek_info(block).is_some() || EncryptedPrivateKeyInfoRef::from_der(&block.der).is_ok()
 }
 
 /// Encrypts a key, preserving its format. The PEM block has no headers but those of RFC 1423.
@@ -93,27 +94,27 @@ fn encrypt_pbes2(
 ) -> Result<Block, KeyError> {
     let parameters = pbes2::Parameters {
         kdf: Kdf::Pbkdf2(Pbkdf2Params {
-            salt,
+            salt: Salt::new(salt)?,
             iteration_count: PBKDF2_ROUNDS,
             key_length: None,
             prf: Pbkdf2Prf::HmacWithSha1,
         }),
-        encryption: pbes2::EncryptionScheme::Aes256Cbc { iv },
+        encryption: pbes2::EncryptionScheme::Aes256Cbc { iv: *iv },
     };
     let encrypted = parameters
         .encrypt(password, der)
         .map_err(|_| KeyError::Crypto)?;
 
-    let info = EncryptedPrivateKeyInfo {
+    let info = EncryptedPrivateKeyInfoRef {
         encryption_algorithm: EncryptionScheme::Pbes2(parameters),
-        encrypted_data: &encrypted,
+        encrypted_data: OctetStringRef::new(&encrypted)?,
     };
     let der = info.to_der().map_err(|_| KeyError::Crypto)?;
     Ok(Block::new(ENCRYPTED_LABEL, der))
 }
 
 fn decrypt_pbes2(der: &[u8], password: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let info = EncryptedPrivateKeyInfo::from_der(der).map_err(|_| KeyError::Malformed)?;
+    let info = EncryptedPrivateKeyInfoRef::from_der(der).map_err(|_| KeyError::Malformed)?;
     let EncryptionScheme::Pbes2(parameters) = &info.encryption_algorithm else {
         return Err(KeyError::Unsupported("only PBES2 supported".into()));
     };
@@ -124,7 +125,7 @@ fn decrypt_pbes2(der: &[u8], password: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyE
     }
 
     parameters
-        .decrypt(password, info.encrypted_data)
+        .decrypt(password, info.encrypted_data.as_bytes())
         .map(Zeroizing::new)
         .map_err(|_| KeyError::WrongPassword)
 }
@@ -139,7 +140,7 @@ fn encrypt_legacy(
     let cipher =
         cbc::Encryptor::<aes::Aes256>::new_from_slices(&key, iv).map_err(|_| KeyError::Crypto)?;
 
-    let mut block = Block::new(label, cipher.encrypt_padded_vec_mut::<Pkcs7>(der));
+    let mut block = Block::new(label, cipher.encrypt_padded_vec::<Pkcs7>(der));
     let info = format!("AES-256-CBC,{}", HEXLOWER.encode(iv));
     block.headers = vec![
         (PROC_TYPE.to_owned(), PROC_TYPE_VALUE.to_owned()),
@@ -169,7 +170,7 @@ fn decrypt_legacy(
 
 fn decrypt_cbc<C>(der: &[u8], password: &[u8], iv: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyError>
 where
-    C: cbc::cipher::BlockCipher + cbc::cipher::BlockDecryptMut + cbc::cipher::KeyInit,
+    C: cbc::cipher::BlockCipherDecrypt + cbc::cipher::KeyInit,
 {
     if iv.len() < LEGACY_SALT_BYTES {
         return Err(KeyError::Malformed);
@@ -178,7 +179,7 @@ where
     let key = legacy_key(password, iv, C::key_size());
     let cipher = cbc::Decryptor::<C>::new_from_slices(&key, iv).map_err(|_| KeyError::Malformed)?;
     cipher
-        .decrypt_padded_vec_mut::<Pkcs7>(der)
+        .decrypt_padded_vec::<Pkcs7>(der)
         .map(Zeroizing::new)
         .map_err(|_| KeyError::WrongPassword)
 }
@@ -226,8 +227,8 @@ pub(crate) mod testutil {
         iv: &[u8; IV_BYTES],
     ) -> Vec<u8> {
         let block = encrypt_pbes2(plain, password, salt, iv).unwrap();
-        let info = EncryptedPrivateKeyInfo::from_der(&block.der).unwrap();
-        info.encrypted_data.to_vec()
+        let info = EncryptedPrivateKeyInfoRef::from_der(&block.der).unwrap();
+        info.encrypted_data.as_bytes().to_vec()
     }
 }
 
@@ -239,15 +240,15 @@ mod tests {
 
     #[test]
     fn costly_key_derivation_is_refused() {
-        let (salt, iv) = ([0; PBKDF2_SALT_BYTES], [0; IV_BYTES]);
+        let (salt, iv) = (Salt::new([0; PBKDF2_SALT_BYTES]).unwrap(), [0; IV_BYTES]);
         let too_many_rounds = Kdf::Pbkdf2(Pbkdf2Params {
-            salt: &salt,
+            salt,
             iteration_count: PBKDF2_ROUNDS_MAX + 1,
             key_length: None,
             prf: Pbkdf2Prf::HmacWithSha1,
         });
         let scrypt = Kdf::Scrypt(pbes2::ScryptParams {
-            salt: &salt,
+            salt,
             cost_parameter: 2,
             block_size: 1,
             parallelization: 1,
@@ -258,13 +259,13 @@ mod tests {
             (too_many_rounds, "too many PBKDF2 rounds"),
             (scrypt, "only PBKDF2 supported"),
         ] {
-            let encryption = pbes2::EncryptionScheme::Aes256Cbc { iv: &iv };
-            let info = EncryptedPrivateKeyInfo {
+            let encryption = pbes2::EncryptionScheme::Aes256Cbc { iv };
+            let info = EncryptedPrivateKeyInfoRef {
                 encryption_algorithm: EncryptionScheme::Pbes2(pbes2::Parameters {
                     kdf,
                     encryption,
                 }),
-                encrypted_data: &[0; 16],
+                encrypted_data: OctetStringRef::new(&[0; 16]).unwrap(),
             };
             let block = Block::new(ENCRYPTED_LABEL, info.to_der().unwrap());
             let expected = KeyError::Unsupported(expected.into());

@@ -266,10 +266,10 @@ fn sign_certificate(
         serial: UintRef::new(&serial)?,
         signature: signer.algorithm_identifier(),
         issuer: AnyRef::from_der(issuer)?,
-        validity: Validity {
-            not_before: encode_time(validity_secs.start)?,
-            not_after: encode_time(validity_secs.end)?,
-        },
+        validity: Validity::new(
+            encode_time(validity_secs.start)?,
+            encode_time(validity_secs.end)?,
+        ),
         subject: AnyRef::from_der(subject)?,
         public_key: AnyRef::from_der(public_key)?,
         extensions,

@@ -10,7 +10,7 @@ use const_oid::ObjectIdentifier;
 use const_oid::db::rfc5912;
 use der::asn1::{BitStringRef, OctetStringRef};
 use der::{Decode, Encode, Sequence};
-use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfo, SubjectPublicKeyInfoRef};
+use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfoRef, SubjectPublicKeyInfoRef};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{
     self, EcdsaKeyPair, KeyPair, RSA_PKCS1_SHA256, RSA_PKCS1_SHA384, RSA_PKCS1_SHA512, RsaKeyPair,
@@ -86,7 +86,7 @@ impl KeyForm {
 #[derive(Sequence)]
 struct EcPrivateKey<'a> {
     version: u8,
-    private_key: OctetStringRef<'a>,
+    private_key: &'a OctetStringRef,
     #[asn1(context_specific = "0", tag_mode = "EXPLICIT", optional = "true")]
     curve: Option<ObjectIdentifier>,
     #[asn1(context_specific = "1", tag_mode = "EXPLICIT", optional = "true")]
@@ -140,7 +140,7 @@ impl PrivateKey {
 
     /// Parses an unencrypted key in any supported format.
     pub fn from_der(der: &[u8]) -> Result<PrivateKey, KeyError> {
-        let form = if PrivateKeyInfo::from_der(der).is_ok() {
+        let form = if PrivateKeyInfoRef::from_der(der).is_ok() {
             KeyForm::Pkcs8
         } else if EcPrivateKey::from_der(der).is_ok_and(|key| key.version == 1) {
             KeyForm::Sec1
@@ -198,7 +198,8 @@ impl PrivateKey {
             Material::Rsa { pkcs1 } => Zeroizing::new(pkcs1.to_vec()),
         };
 
-        let der = Zeroizing::new(PrivateKeyInfo::new(material.algorithm(), &inner).to_der()?);
+        let info = PrivateKeyInfoRef::new(material.algorithm(), OctetStringRef::new(&inner)?);
+        let der = Zeroizing::new(info.to_der()?);
         Ok(PrivateKey {
             form: KeyForm::Pkcs8,
             der,
@@ -211,11 +212,11 @@ impl PrivateKey {
             return Ok(self.clone());
         }
 
-        let info = PrivateKeyInfo::from_der(&self.der)?;
+        let info = PrivateKeyInfoRef::from_der(&self.der)?;
         let (form, der) = match self.material()? {
             Material::Rsa { pkcs1 } => (KeyForm::Pkcs1, Zeroizing::new(pkcs1.to_vec())),
             Material::Ec { curve, .. } => {
-                let mut key = EcPrivateKey::from_der(info.private_key)?;
+                let mut key = EcPrivateKey::from_der(info.private_key.as_bytes())?;
                 key.curve = Some(curve);
                 (KeyForm::Sec1, Zeroizing::new(key.to_der()?))
             }
@@ -272,10 +273,10 @@ impl PrivateKey {
             KeyForm::Pkcs1 => return Ok(Material::Rsa { pkcs1: &self.der }),
             KeyForm::Sec1 => (self.der.as_slice(), None),
             KeyForm::Pkcs8 => {
-                let info = PrivateKeyInfo::from_der(&self.der)?;
+                let info = PrivateKeyInfoRef::from_der(&self.der)?;
                 if info.algorithm.oid == rfc5912::RSA_ENCRYPTION {
                     return Ok(Material::Rsa {
-                        pkcs1: info.private_key,
+                        pkcs1: info.private_key.as_bytes(),
                     });
                 }
                 if info.algorithm.oid != rfc5912::ID_EC_PUBLIC_KEY {
@@ -283,7 +284,7 @@ impl PrivateKey {
                     return Err(KeyError::Unsupported(format!("algorithm {oid}")));
                 }
                 let curve = info.algorithm.parameters_oid();
-                (info.private_key, curve.ok())
+                (info.private_key.as_bytes(), curve.ok())
             }
         };
 
@@ -448,11 +449,11 @@ mod tests {
     fn generated_key_matches_swarmkit_encoding() {
         let key = PrivateKey::generate().unwrap();
         assert_eq!(key.form(), KeyForm::Pkcs8);
-        let info = PrivateKeyInfo::from_der(key.der()).unwrap();
+        let info = PrivateKeyInfoRef::from_der(key.der()).unwrap();
         assert_eq!(info.algorithm.oid, rfc5912::ID_EC_PUBLIC_KEY);
         assert_eq!(info.algorithm.parameters_oid(), Ok(rfc5912::SECP_256_R_1));
         assert!(info.public_key.is_none());
-        let inner = EcPrivateKey::from_der(info.private_key).unwrap();
+        let inner = EcPrivateKey::from_der(info.private_key.as_bytes()).unwrap();
         assert_eq!(inner.version, 1);
         assert_eq!(inner.curve, None);
         assert!(inner.public_key.is_some());
@@ -685,7 +686,8 @@ mod tests {
             oid: rfc5912::ID_DSA,
             parameters: None,
         };
-        let der = PrivateKeyInfo::new(dsa, sec1.der()).to_der().unwrap();
+        let inner = OctetStringRef::new(sec1.der()).unwrap();
+        let der = PrivateKeyInfoRef::new(dsa, inner).to_der().unwrap();
         assert!(matches!(
             PrivateKey::from_der(&der),
             Err(KeyError::Unsupported(_))

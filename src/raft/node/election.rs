@@ -17,7 +17,7 @@ use crate::raft::transport::Outbox;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, RawNode, StateRole, Storage};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
 
 /// The tick interval of Docker Engine managers, and so the shortest in a group that has one.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use prost::Message as _;
-use rand::Rng;
+use rand::RngExt;
 
 use super::*;
 use crate::api::types::{

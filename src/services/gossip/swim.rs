@@ -168,14 +168,14 @@ impl Swim {
         let members = self
             .members
             .values()
-            .choose_multiple(&mut rand::rng(), SENT_MEMBERS_MAX)
+            .sample(&mut rand::rng(), SENT_MEMBERS_MAX)
             .into_iter()
             .map(|member| (member.alive.clone(), member.health));
 
         let entries = self
             .networks
             .iter()
-            .choose_multiple(&mut rand::rng(), SENT_ENTRIES_MAX)
+            .sample(&mut rand::rng(), SENT_ENTRIES_MAX)
             .into_iter()
             .map(|((node, network), entry)| NetworkEntry {
                 network_id: network.clone(),
@@ -309,7 +309,7 @@ impl Swim {
     }
 
     fn random_peers(&self) -> Vec<SocketAddr> {
-        self.peers().choose_multiple(&mut rand::rng(), FANOUT)
+        self.peers().sample(&mut rand::rng(), FANOUT)
     }
 
     /// Returns the number of decimal digits in the cluster size. Timeouts and retransmissions scale

@@ -161,9 +161,7 @@ impl<'a> Transport<'a> {
 
             let mut seeds = self.directory.seeds();
             seeds.retain(|seed| !peers.contains(seed));
-            let mut targets = seeds
-                .into_iter()
-                .choose_multiple(&mut rand::rng(), JOIN_FANOUT);
+            let mut targets = seeds.into_iter().sample(&mut rand::rng(), JOIN_FANOUT);
             if synced_at.elapsed() >= SYNC_INTERVAL {
                 synced_at = Instant::now();
                 targets.extend(peers.into_iter().choose(&mut rand::rng()));

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::support::*;
 use crate::api::types::store_action::Target;

@@ -8,7 +8,7 @@ use crate::harness::members::{
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full, wait_for};
 use crate::membership::failover::Writer;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;

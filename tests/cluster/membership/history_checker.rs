@@ -4,7 +4,7 @@ use crate::harness::assert_within;
 use crate::harness::checker::{Effect, effect, is_linearizable};
 use crate::harness::history::{Call, Observed, Op, OpResult};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::time::{Duration, Instant};
 
 /// Builds calls from `(op, outcome, start_ns, end_ns)` tuples.

@@ -6,7 +6,7 @@ use crate::harness::members::{kill_together, wait_applied};
 use crate::harness::{assert_within, scaled, short_or_full};
 use crate::membership::failover::{Writer, config_names, try_create_config, wait_next_write};
 use crate::membership::linearizability::assert_linearizable;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

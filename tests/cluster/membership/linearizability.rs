@@ -7,7 +7,7 @@ use crate::harness::network::Link;
 use crate::harness::registers::docker_request;
 use crate::harness::{TIMEOUT, eventually, short_or_full};
 use http_body_util::BodyExt as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use std::time::{Duration, Instant};
 

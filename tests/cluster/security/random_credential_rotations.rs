@@ -5,7 +5,7 @@ use crate::harness::members::{start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, scaled, wait_for};
 use crate::membership::nodes::{join_worker, wait_all_ready};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 
 const MANAGERS: usize = 3;

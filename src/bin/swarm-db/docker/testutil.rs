@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cbc::cipher::{BlockEncryptMut as _, KeyIvInit as _, block_padding::Pkcs7};
+use cbc::cipher::{BlockModeEncrypt as _, KeyIvInit as _, block_padding::Pkcs7};
 use prost::Message;
 use ring::hmac;
 use tempfile::TempDir;
@@ -300,7 +300,7 @@ impl Writer {
                 let cipher = cbc::Encryptor::<aes::Aes128>::new_from_slices(&key[16..], &[0; 16]);
                 // A Fernet token starts with a version byte, an 8-byte time and a 16-byte IV.
                 let mut token = [&[0x80][..], &[0; 24]].concat();
-                token.extend(cipher.unwrap().encrypt_padded_vec_mut::<Pkcs7>(plain));
+                token.extend(cipher.unwrap().encrypt_padded_vec::<Pkcs7>(plain));
                 let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key[..16]), &token);
                 token.extend(tag.as_ref());
                 let data = data_encoding::BASE64URL.encode(&token).into();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::disk::{Crash, Data, Disk, DiskState, POWER_LOSS, RETENTION, State};
 use crate::api::admin::{Epoch, Hello, RaftHealth};

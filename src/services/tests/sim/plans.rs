@@ -543,7 +543,7 @@ fn render(report: &PlanReport) -> String {
 mod counted {
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom as _;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::super::random::{choose, selected_seeds};
     use super::super::script::ScriptRunner;
@@ -602,7 +602,7 @@ mod counted {
 
         // Most services exist before the plan, which changes or prunes them. It creates the others.
         let count = rng.random_range(1..=4);
-        for (name, settings, changes) in SERVICES.choose_multiple(rng, count) {
+        for (name, settings, changes) in SERVICES.sample(rng, count) {
             let rollout = if *name == "setup" { "" } else { ROLLOUT };
             let creation = format!("{name} stack=app {rollout} {settings}");
             if rng.random_bool(0.15) {

@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::Violation;
 use super::host::BAD_IMAGES;
@@ -525,7 +525,7 @@ impl Generator {
         self.add("zone $node a");
         self.add(theme.prelude);
         let count = self.rng.random_range(theme.service_count.clone());
-        for &(name, template) in theme.services.choose_multiple(&mut self.rng, count) {
+        for &(name, template) in theme.services.sample(&mut self.rng, count) {
             let is_job = template.contains('/') || template.contains("global-job");
             let rollout = if is_job {
                 String::new()
@@ -541,11 +541,7 @@ impl Generator {
 
     fn add_events(&mut self, theme: &Theme) {
         let count = self.rng.random_range(2..=8);
-        let kinds: Vec<&str> = theme
-            .events
-            .choose_multiple(&mut self.rng, count)
-            .copied()
-            .collect();
+        let kinds: Vec<&str> = theme.events.sample(&mut self.rng, count).copied().collect();
         let mut postponed = Vec::new();
         // Vary the length: in a long run, later events can hide that a leader loop missed one.
         for _ in 0..self.rng.random_range(1..=EVENTS_MAX) {
