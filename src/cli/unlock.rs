@@ -6,7 +6,6 @@ use crate::spawn;
 use crate::storage::external::text;
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal};
-use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
@@ -37,7 +36,7 @@ pub struct UnlockArgs {
 }
 
 /// Accepts any value, because clap would echo a rejected key in its error.
-fn accept_unvalidated(text: &str) -> Result<Zeroizing<String>, Infallible> {
+fn accept_unvalidated(text: &str) -> Result<Zeroizing<String>, !> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 

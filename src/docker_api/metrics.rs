@@ -1,6 +1,5 @@
 //! Request IDs, the request log and per-route metrics.
 
-use std::convert::Infallible;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -61,7 +60,7 @@ pub(crate) static REQUEST_DURATION: LazyLock<Option<HistogramVec>> = LazyLock::n
 });
 
 /// Serves, times and logs a request. Its ID is in the tracing span and the `X-Request-Id` header.
-pub(super) async fn observe(router: Router, request: Request) -> Result<Response, Infallible> {
+pub(super) async fn observe(router: Router, request: Request) -> Result<Response, !> {
     let started = Instant::now();
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     let span = tracing::info_span!("request", id);

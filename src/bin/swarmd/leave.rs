@@ -1,6 +1,5 @@
 //! `swarmd leave`: makes the local node leave its cluster. The cluster still lists the node.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn report_progress() -> Infallible {
+async fn report_progress() -> ! {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         eprintln!(

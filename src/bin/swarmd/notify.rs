@@ -1,7 +1,6 @@
 //! Notifications for systemd, and the descriptors that it passes, as described in sd_notify(3) and
 //! sd_listen_fds(3).
 
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -78,7 +77,7 @@ fn store_key_memory(memory: BorrowedFd<'_>) -> io::Result<()> {
 ///
 /// The process is ready once it serves requests. Readiness requires neither a quorum nor an unlock
 /// key; otherwise booting this host would wait for other hosts or for an operator.
-pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
+pub async fn report(mut node: watch::Receiver<LocalNode>) -> ! {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         tokio::spawn(feed_watchdog(socket.clone()));
         node.mark_changed();

@@ -4,7 +4,6 @@ mod http2;
 mod setting;
 mod tls;
 
-use std::convert::Infallible;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::path::Path;
@@ -162,12 +161,7 @@ impl Listener {
     }
 
     /// Serves connections until the future is dropped. `name` is the listener's name in the history.
-    pub(crate) async fn serve(
-        self,
-        name: String,
-        router: Router,
-        capacity: Capacity,
-    ) -> Infallible {
+    pub(crate) async fn serve(self, name: String, router: Router, capacity: Capacity) -> ! {
         let server = Server::new(name, router, self.http2_engine.clone(), &capacity);
         self.accept_all(&server, &mut JoinSet::new()).await
     }
@@ -200,7 +194,7 @@ impl Listener {
         }
     }
 
-    async fn accept_all(&self, server: &Arc<Server>, connections: &mut JoinSet<()>) -> Infallible {
+    async fn accept_all(&self, server: &Arc<Server>, connections: &mut JoinSet<()>) -> ! {
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}

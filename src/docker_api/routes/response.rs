@@ -1,6 +1,5 @@
 //! Builders of successful HTTP responses.
 
-use std::convert::Infallible;
 use std::io;
 
 use axum::body::Body;
@@ -98,7 +97,7 @@ pub(crate) fn streamed(
     content_type: &'static str,
     chunks: BoxStream<'static, Vec<u8>>,
 ) -> Response {
-    let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
+    let body = Body::from_stream(chunks.map(Ok::<_, !>));
     ([(CONTENT_TYPE, content_type)], body).into_response()
 }
 

@@ -431,7 +431,6 @@ impl Caller {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::OnceLock;
     use std::time::Duration;
 
@@ -820,7 +819,7 @@ mod tests {
             let inner = tower::service_fn(|received: Request<Body>| {
                 request.body = received.into_body();
                 let body = std::mem::take(&mut response.body);
-                ready(Ok::<_, Infallible>(Response::new(body)))
+                ready(Ok::<_, !>(Response::new(body)))
             });
             let Ok(answer) = Authorized { authorizer, inner }.call(sent).await;
             response.body = answer.into_body();
@@ -914,7 +913,7 @@ mod tests {
             let mut was_handled = false;
             let inner = tower::service_fn(|_: Request<Body>| {
                 was_handled = true;
-                ready(Ok::<_, Infallible>(Response::new(Body::empty())))
+                ready(Ok::<_, !>(Response::new(Body::empty())))
             });
             let authorizer = authorizer.clone();
             let Ok(response) = Authorized { authorizer, inner }.call(request).await;

@@ -5,7 +5,6 @@
 //! often less well guarded than managers. So `docker info` and the log name its directory.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ pub(super) async fn report(
     backup_dir: Option<PathBuf>,
     pairing: Option<&Pairing>,
     status: &watch::Sender<LocalNode>,
-) -> Infallible {
+) -> ! {
     let finder = Finder::new(state_dir, backup_dir);
     let mut changes = status.subscribe();
     let mut cluster_id: Option<String> = None;

@@ -176,7 +176,7 @@ pub struct Daemon {
     status: watch::Sender<LocalNode>,
     lifecycle: Lifecycle,
     commands: tokio::sync::Mutex<mpsc::Receiver<(Command, Reply)>>,
-    api_servers: Vec<AbortOnDropHandle<std::convert::Infallible>>,
+    api_servers: Vec<AbortOnDropHandle<!>>,
     pairing: Option<Pairing>,
     shutdown: CancellationToken,
 }

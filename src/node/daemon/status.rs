@@ -1,7 +1,6 @@
 //! Background work of a running node: publishing its status and keeping it paired with the host's
 //! Docker Engine, so that clients see the two as one node.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -45,7 +44,7 @@ pub(crate) struct StatusTask<'a> {
 impl StatusTask<'_> {
     /// Runs until dropped. Sends `reply` once the node is registered and paired, or pairing has
     /// failed repeatedly.
-    pub(crate) async fn run(self, reply: Option<Reply>) -> Infallible {
+    pub(crate) async fn run(self, reply: Option<Reply>) -> ! {
         tokio::select! {
             biased;
             never = self.publish_changes() => never,
@@ -55,7 +54,7 @@ impl StatusTask<'_> {
 
     /// Keeps the node's status in the Docker API in step with its role, its manager and the list of
     /// managers.
-    async fn publish_changes(&self) -> Infallible {
+    async fn publish_changes(&self) -> ! {
         let mut manager = self.node.watch_manager();
         let mut remotes = self.node.watch_remotes();
         let mut credentials = self.node.security().subscribe();
@@ -95,15 +94,15 @@ impl StatusTask<'_> {
                 Ok(()) = manager.changed() => {}
                 Ok(()) = remotes.changed() => {}
                 Ok(()) = credentials.changed() => {}
-                else => return pending().await,
+                else => pending().await,
             }
         }
     }
 
-    async fn wait_ready_and_keep_paired(&self, mut reply: Option<Reply>) -> Infallible {
+    async fn wait_ready_and_keep_paired(&self, mut reply: Option<Reply>) -> ! {
         // On failure, `Node::failed` reports the same error.
         if self.node.ready().await.is_err() {
-            return pending().await;
+            pending::<!>().await;
         }
         tracing::info!(
             node_id = self.node.security().current().node_id(),
@@ -112,7 +111,7 @@ impl StatusTask<'_> {
 
         let Some(pairing) = self.pairing else {
             self.respond(&mut reply, Ok(()));
-            return pending().await;
+            pending::<!>().await;
         };
 
         let mut manager = self.node.watch_manager();

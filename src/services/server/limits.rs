@@ -8,7 +8,6 @@
 //! managers and the control socket are trusted.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -406,7 +405,7 @@ fn count_items(
 }
 
 /// The service behind [`Limited`]. It is always ready.
-type Inner = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+type Inner = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 /// A service that enforces the limits before it calls `inner`. Requests must carry a [`Caller`].
 #[derive(Clone)]
@@ -428,10 +427,10 @@ impl Limited {
 
 impl Service<Request<Body>> for Limited {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Response<Body>, !>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
@@ -471,7 +470,7 @@ mod tests {
 
     /// Returns the limits around a service that reads its request and ignores any error in it.
     fn limited() -> Limited {
-        async fn accept(request: Request<Body>) -> Result<Response<Body>, Infallible> {
+        async fn accept(request: Request<Body>) -> Result<Response<Body>, !> {
             let mut body = request.into_body();
             while let Some(Ok(_)) = body.frame().await {}
             let response = Status::ok("").into_http::<()>();
@@ -727,7 +726,7 @@ mod tests {
         let (sender, requests) = std::sync::mpsc::channel();
         let record = tower::service_fn(move |request: Request<Body>| {
             sender.send(request).unwrap();
-            std::future::pending::<Result<Response<Body>, Infallible>>()
+            std::future::pending::<Result<Response<Body>, !>>()
         });
         let limited = Limited::new(BoxCloneSyncService::new(record));
         for (caller, bytes, is_served) in [

@@ -6,8 +6,6 @@
 //! responses bypass it for another reason: they consist of several messages, but their methods are
 //! declared as unary.
 
-use std::convert::Infallible;
-
 use bytes::{BufMut as _, Bytes};
 use futures::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
@@ -41,7 +39,7 @@ where
         let service = service.clone();
         async move {
             let call = async { handler(service, decode(request).await?).await };
-            Ok::<_, Infallible>(match call.await {
+            Ok::<_, !>(match call.await {
                 Ok(response) => respond(response),
                 Err(status) => status.into_http(),
             })

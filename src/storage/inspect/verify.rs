@@ -5,7 +5,6 @@
 //! records after a corrupt one. It continues past errors, modifies nothing and holds at most one
 //! raft log file in memory. [`super::check`] compares indexes with objects.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -367,7 +366,7 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
         let mut verified = 0;
         let mut bytes = 0;
         for &family in families {
-            let Ok(()) = view.each_readable::<Infallible>(family, &[], |row| {
+            let Ok(()) = view.each_readable::<!>(family, &[], |row| {
                 let result = row.map_err(StoreError::from).and_then(|(key, value)| {
                     read += 1;
                     bytes += (key.len() + value.len()) as u64;

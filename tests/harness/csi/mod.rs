@@ -9,7 +9,6 @@ mod ext4;
 mod messages;
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +118,7 @@ impl Driver {
                 let endpoint = endpoint.clone();
                 let service = hyper::service::service_fn(move |request| {
                     let endpoint = endpoint.clone();
-                    async move { Ok::<_, Infallible>(endpoint.route(request).await) }
+                    async move { Ok::<_, !>(endpoint.route(request).await) }
                 });
                 let server = http2::Builder::new(TokioExecutor::new());
                 tokio::spawn(server.serve_connection(TokioIo::new(stream), service));

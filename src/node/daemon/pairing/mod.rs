@@ -16,7 +16,6 @@ mod requests;
 mod swarm_info;
 mod volume_watch;
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -583,7 +582,7 @@ impl Pairing {
     }
 
     /// Checks the volumes that the leader awaits on this host after a restore. Never returns.
-    pub(crate) async fn check_volumes(&self, manager: Option<Channel>) -> Infallible {
+    pub(crate) async fn check_volumes(&self, manager: Option<Channel>) -> ! {
         volume_watch::check_awaited(&self.engine, &self.state_dir, manager).await
     }
 

@@ -1,7 +1,5 @@
 //! Reports to the leader about the volumes of the paired Engine.
 
-use std::convert::Infallible;
-
 use futures::StreamExt as _;
 use serde_json::Value;
 use tonic::transport::Channel;
@@ -48,7 +46,7 @@ pub(super) async fn check_awaited(
     engine: &Upstream,
     state_dir: &StateDir,
     manager: Option<Channel>,
-) -> Infallible {
+) -> ! {
     if let Some(manager) = manager
         && let Ok(settings) = Settings::load(state_dir)
         && let Some(Paired { node_id, .. }) = settings.pair.paired

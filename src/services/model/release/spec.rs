@@ -5,7 +5,6 @@
 //! labels that a proxy reads. It reserves nothing, because it must fit beside the old tasks.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::api::labels::{self, AFFINITY_LABEL, RUN_DEADLINE_LABEL};
@@ -150,7 +149,7 @@ fn expand_service(container: &mut ContainerSpec, owner: &Service) {
     };
 
     let mut expander = Expander::new(&context);
-    let Ok(()) = template::map_fields::<Infallible>(container, |_, text| {
+    let Ok(()) = template::map_fields::<!>(container, |_, text| {
         Ok(with_service_fields(text, &mut expander).unwrap_or_else(|| text.to_owned()))
     });
 }

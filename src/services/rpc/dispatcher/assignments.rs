@@ -19,7 +19,6 @@
 //! Neither is part of its fingerprint, so a renewal or a changed node label sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -653,7 +652,7 @@ impl AssignmentStream {
     async fn send_updates(
         &mut self,
         feed_sender: &FeedSender<AssignmentsMessage>,
-    ) -> Result<Infallible, DispatcherError> {
+    ) -> Result<!, DispatcherError> {
         let mut unpublished = self.unpublished.subscribe();
         if self.set.gate != Gate::Closed {
             self.send(feed_sender).await?;

@@ -8,7 +8,6 @@
 //! The manager list is never empty and has only usable addresses, because agents replace their list
 //! with it.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -181,7 +180,7 @@ impl SessionStream {
         &mut self,
         session: &LiveSession,
         feed_sender: &FeedSender<SessionMessage>,
-    ) -> Result<Infallible, DispatcherError> {
+    ) -> Result<!, DispatcherError> {
         if self.keys == Keys::OfLostCluster {
             // Box the future, so that ordinary sessions do not hold memory for it.
             Box::pin(self.replace_keys(feed_sender)).await?;
@@ -223,7 +222,7 @@ impl SessionStream {
     async fn send_updates(
         &mut self,
         feed_sender: &FeedSender<SessionMessage>,
-    ) -> Result<Infallible, DispatcherError> {
+    ) -> Result<!, DispatcherError> {
         while feed_sender.send(self.message()).await {
             self.wait_for_change().await?;
         }

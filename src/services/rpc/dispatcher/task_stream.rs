@@ -3,7 +3,6 @@
 //! It carries no secrets or configs. Current agents use it only if `Assignments` is unavailable.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -93,7 +92,7 @@ impl TaskStream {
         first: TasksMessage,
         mut events: Subscription,
         feed_sender: &FeedSender<TasksMessage>,
-    ) -> Result<Infallible, DispatcherError> {
+    ) -> Result<!, DispatcherError> {
         let mut batch_timer = BatchTimer::new(ASSIGNMENT_EVENTS_MAX);
         // A dropped receiver is not an error here: `start` detects it and ends the stream.
         feed_sender.send(first).await;

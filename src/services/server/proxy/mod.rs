@@ -19,7 +19,6 @@ mod lookup;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -216,7 +215,7 @@ impl Proxy {
         &self,
         method: &'static MethodAuth,
         request: Request<Body>,
-        inner: &mut impl Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+        inner: &mut impl Service<Request<Body>, Response = Response<Body>, Error = !>,
     ) -> Result<Outcome, Status> {
         let (parts, incoming) = request.into_parts();
         let message = incoming.collect().await?.to_bytes();
@@ -371,10 +370,7 @@ pub(crate) struct Proxied<S> {
 
 impl<S> Service<Request<Body>> for Proxied<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
-        + Clone
-        + Send
-        + 'static,
+    S: Service<Request<Body>, Response = Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
 {
     type Response = Response<Body>;

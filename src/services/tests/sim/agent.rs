@@ -1,6 +1,5 @@
 //! The agent of a model host, which calls the dispatcher's RPCs as an Engine does.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,7 +106,7 @@ impl Agent {
     }
 
     /// Runs one session until its first error.
-    async fn run_session(&mut self) -> Option<Infallible> {
+    async fn run_session(&mut self) -> Option<!> {
         if !self.with_host(|host| host.reaches_manager) {
             return None;
         }

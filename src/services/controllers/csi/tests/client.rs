@@ -1,4 +1,3 @@
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -45,7 +44,7 @@ fn respond(answer: Answer) -> Result<Response<Body>, &'static str> {
     let data = Bytes::from([&[0][..], &length, &message].concat());
     let mut trailers = HeaderMap::new();
     Status::ok("").add_header(&mut trailers).unwrap();
-    let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+    let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, !>);
     let body = StreamBody::new(futures::stream::iter(frames));
     Ok(Response::new(Body::new(body)))
 }

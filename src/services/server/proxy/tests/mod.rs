@@ -3,7 +3,6 @@
 mod hostile;
 mod table;
 
-use std::convert::Infallible;
 use std::pin::Pin;
 
 use bytes::Bytes;
@@ -73,12 +72,12 @@ struct FakeBody {
 
 impl HttpBody for FakeBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         match self.frames.pop() {
             Some(frame) => Poll::Ready(Some(Ok(frame))),
             None if self.keep_open => Poll::Pending,
@@ -140,10 +139,10 @@ macro_rules! named_recorder {
 
         impl Service<Request<Body>> for $name {
             type Response = Response<Body>;
-            type Error = Infallible;
-            type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+            type Error = !;
+            type Future = BoxFuture<'static, Result<Response<Body>, !>>;
 
-            fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
                 Poll::Ready(Ok(()))
             }
 

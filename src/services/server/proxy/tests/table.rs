@@ -125,8 +125,8 @@ impl RequestFactory {
 fn layered_service(
     group: Arc<FakeGroup>,
     security: Arc<SecurityConfig>,
-) -> impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone {
-    async fn accept(_request: Request<Body>) -> Result<Response<Body>, Infallible> {
+) -> impl Service<Request<Body>, Response = Response<Body>, Error = !> + Clone {
+    async fn accept(_request: Request<Body>) -> Result<Response<Body>, !> {
         Ok(Status::ok("").into_http())
     }
     let lookup = LeaderLookup::new(group, Duration::from_millis(100), String::new);
@@ -140,7 +140,7 @@ fn layered_service(
 }
 
 async fn status_code(
-    manager: impl Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    manager: impl Service<Request<Body>, Response = Response<Body>, Error = !>,
     request: Request<Body>,
 ) -> Code {
     let response = manager.oneshot(request).await.unwrap();
