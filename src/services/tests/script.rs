@@ -52,7 +52,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use goldenscript::{ArgumentConsumer, Command, Runner};
+use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::{ExplainServiceRequest, GetProgressRequest};
@@ -73,6 +73,7 @@ use crate::services::model::volumes::stored;
 use crate::services::rpc::control::service::update::roll_back;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
+use crate::services::testutil::arguments::{take_parsed, take_words};
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::objects::{
     configure_node, configure_service, node, parse_duration, parse_state, service,
@@ -93,10 +94,12 @@ pub(crate) const ALL_LEADER_SERVICES: [&str; 7] = [
 ];
 
 impl Runner for World {
-    fn run(&mut self, command: &Command) -> ScriptResult<String> {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
         let mut args = command.consume_args();
         let output = self.run_command(&command.name, &mut args)?;
-        args.reject_rest()?;
+        args.reject_next()?;
         Ok(output)
     }
 }
@@ -105,14 +108,10 @@ impl World {
     /// Runs a command, and consumes the arguments that it understands.
     fn run_command(&mut self, verb: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
         let mut next_arg =
-            || -> ScriptResult<String> { Ok(args.next_pos().ok_or("name missing")?.value.clone()) };
+            || -> ScriptResult<String> { Ok(args.next_pos().ok_or("name missing")?.to_owned()) };
         match verb {
             "start" => {
-                let names: Vec<&str> = args
-                    .rest_pos()
-                    .iter()
-                    .map(|arg| arg.value.as_str())
-                    .collect();
+                let names = take_words(args);
                 self.start(if names.is_empty() {
                     &ALL_LEADER_SERVICES
                 } else {
@@ -128,7 +127,7 @@ impl World {
                     other => return Err(format!("unknown agent behaviour: {other}").into()),
                 }
             }
-            "cluster" => self.put_cluster(args.lookup_parse("history")?.unwrap_or(5)),
+            "cluster" => self.put_cluster(take_parsed(args, "history")?.unwrap_or(5)),
 
             "node" => {
                 let id = next_arg()?;
@@ -292,16 +291,13 @@ impl World {
 
     /// Runs a command such as `task web.1 running/running age=5s node=n1 version=3`.
     fn put_task(&mut self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
-        let name = &args.next_pos().ok_or("SERVICE.SLOT missing")?.value;
+        let name = args.next_pos().ok_or("SERVICE.SLOT missing")?;
         let (service_id, slot) = name.rsplit_once('.').ok_or("SERVICE.SLOT")?;
-        let states = &args.next_pos().ok_or("OBSERVED/DESIRED missing")?.value;
+        let states = args.next_pos().ok_or("OBSERVED/DESIRED missing")?;
         let (observed, desired) = states.split_once('/').ok_or("OBSERVED/DESIRED")?;
-        let age = args
-            .lookup("age")
-            .map(|age| parse_duration(&age.value))
-            .transpose()?;
-        let node_id = args.lookup("node").map_or("", |node| node.value.as_str());
-        let version: Option<u64> = args.lookup_parse("version")?;
+        let age = args.take_key("age").map(parse_duration).transpose()?;
+        let node_id = args.take_key("node").unwrap_or_default();
+        let version: Option<u64> = take_parsed(args, "version")?;
 
         let age = time::from_std(age.unwrap_or(Duration::ZERO));
         let created_at = time::add(

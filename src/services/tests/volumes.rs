@@ -28,6 +28,7 @@ use crate::services::model::volumes::{shares, stored};
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
+use crate::services::testutil::arguments::take_words;
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{World, objects};
 use crate::storage::{By, Record as _, Source as _};
@@ -39,7 +40,7 @@ pub(super) fn run_command(
     verb: &str,
     args: &mut ArgumentConsumer<'_>,
 ) -> Result<String, Box<dyn Error>> {
-    let words = Vec::from_iter(args.rest_pos().iter().map(|word| word.value.clone()));
+    let words = Vec::from_iter(take_words(args).into_iter().map(str::to_owned));
     let security = TestCluster::new().node("manager", Role::Manager).security;
     let control = ControlService::new(
         world.store.store(),

@@ -7,6 +7,7 @@
 //! *pass* is one round of a leader service's work; see [`Reconciler`]. The *trace* is a log of all
 //! task changes, which golden scripts compare and failing tests print.
 
+pub(crate) mod arguments;
 pub(crate) mod group;
 pub(crate) mod objects;
 

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use goldenscript::{Argument, ArgumentConsumer};
+use goldenscript::ArgumentConsumer;
 
 use crate::api::defaults::update_config;
 use crate::api::labels::AFFINITY_LABEL;
@@ -27,6 +27,7 @@ use crate::api::types::{
     placement_preference,
 };
 use crate::api::{generic, time};
+use crate::services::testutil::arguments::{take_settings, take_words};
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
@@ -42,8 +43,8 @@ pub(crate) fn parse_state(text: &str) -> ScriptResult<i32> {
 
 /// Applies script arguments to a node. A bare word sets its availability or state.
 pub(crate) fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
-    for word in args.rest_pos() {
-        let availability = match word.value.as_str() {
+    for word in take_words(args) {
+        let availability = match word {
             "active" => Availability::Active,
             "pause" => Availability::Pause,
             "drain" => Availability::Drain,
@@ -66,19 +67,18 @@ pub(crate) fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -
         };
         node.spec.get_or_insert_default().availability = availability as i32;
     }
-    for argument in args.rest_key() {
-        set_node_key(node, argument)?;
+    for (key, value) in take_settings(args) {
+        set_node_key(node, key, value)?;
     }
     Ok(())
 }
 
-fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
-    let value = argument.value.as_str();
+fn set_node_key(node: &mut Node, key: &str, value: &str) -> ScriptResult<()> {
     let description = node.description.get_or_insert_default();
     let resources = description.resources.get_or_insert_default();
     let engine = description.engine.get_or_insert_default();
 
-    match argument.key.as_deref().unwrap_or_default() {
+    match key {
         "hostname" => description.hostname = value.to_owned(),
         "cpus" => resources.nano_cpus = value.parse::<i64>()? * 1_000_000_000,
         "memory" => resources.memory_bytes = value.parse()?,
@@ -160,15 +160,14 @@ pub(crate) fn configure_service(
     service: &mut Service,
     args: &mut ArgumentConsumer<'_>,
 ) -> ScriptResult<()> {
-    for argument in args.rest_key() {
-        set_service_key(service, argument)?;
+    for (key, value) in take_settings(args) {
+        set_service_key(service, key, value)?;
     }
     Ok(())
 }
 
-pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
-    let value = argument.value.as_str();
-    if argument.key.as_deref() == Some("version") {
+pub(crate) fn set_service_key(service: &mut Service, key: &str, value: &str) -> ScriptResult<()> {
+    if key == "version" {
         service.spec_version = Some(Version {
             index: value.parse()?,
         });
@@ -177,7 +176,7 @@ pub(crate) fn set_service_key(service: &mut Service, argument: &Argument) -> Scr
 
     let spec = service.spec.get_or_insert_default();
     let task = spec.task.get_or_insert_default();
-    match argument.key.as_deref().unwrap_or_default() {
+    match key {
         "mode" => {
             spec.mode = Some(parse_mode(value)?);
             if task::is_job(service) {

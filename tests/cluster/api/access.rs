@@ -45,7 +45,13 @@ impl Client {
 
 /// Runs `ROLE METHOD PATH [BODY] [| POINTER]`, with the abbreviations that the script explains.
 impl goldenscript::Runner for Client {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         let line = NAME.replace_all(
             &command.name,
             r#""Name":"$2","Labels":{"com.docker.stack.namespace":"$1"}"#,

@@ -131,7 +131,13 @@ impl Client {
 /// Runs `METHOD PATH [BODY] [| POINTER]`. The JSON pointer selects a part of the response, or of
 /// each element of a list. `$TASK` stands for a minimal task template. IDs are printed as `<id>`.
 impl goldenscript::Runner for Client {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         let line = command.name.replace(
             "$TASK",
             r#""TaskTemplate":{"ContainerSpec":{"Image":"a:1"}}"#,

@@ -30,7 +30,7 @@
 
 use std::error::Error;
 
-use goldenscript::{Command, Runner};
+use goldenscript::{Command, Context, Runner};
 
 use super::cluster::{Cluster, HOSTS, SECOND, name};
 use super::disk::{Crash, Data, Fault};
@@ -119,13 +119,15 @@ impl Script {
 }
 
 impl Runner for Script {
-    fn run(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
         let mut output = String::new();
         match command.name.as_str() {
             "status" => output = self.cluster.status(),
             "run" => {
-                let duration = &args.next_pos().ok_or("expected a duration")?.value;
+                let duration = args.next_pos().ok_or("expected a duration")?;
                 let millis = humantime::parse_duration(duration)?.as_millis() as u64;
                 if !millis.is_multiple_of(1000 / SECOND) {
                     return Err(format!("{duration} is not a whole number of steps").into());
@@ -133,22 +135,22 @@ impl Runner for Script {
                 self.cluster.run(millis * SECOND / 1000)?;
             }
             "via" => {
-                let pair = args.next_key().ok_or("expected HOST=HOST")?;
-                let joiner = host_named(pair.name())?;
-                self.cluster.hosts[joiner].join_via = Some(host_named(&pair.value)?);
+                let (joiner, via) = args.next_key().ok_or("expected HOST=HOST")?;
+                let joiner = host_named(joiner)?;
+                self.cluster.hosts[joiner].join_via = Some(host_named(via)?);
             }
             verb => {
                 let mut hosts = vec![args.next_pos().ok_or("expected a host")?];
                 // There is only one saved disk.
                 if !matches!(verb, "save" | "roll_back") {
-                    hosts.extend(args.rest_pos());
+                    hosts.extend(std::iter::from_fn(|| args.next_pos()));
                 }
                 for host in hosts {
-                    self.perform(verb, host_named(&host.value)?)?;
+                    self.perform(verb, host_named(host)?)?;
                 }
             }
         }
-        args.reject_rest()?;
+        args.reject_next()?;
 
         output.extend(self.cluster.trace.drain(..).map(|(_, event)| event + "\n"));
         Ok(output)
@@ -162,9 +164,9 @@ fn mistakes_fail_a_script() {
         ("stop m1", "unknown command stop"),
         ("kill m11", "unknown host m11"),
         ("kill m2", "m2 is down"),
-        ("kill m1 after=m2", "invalid argument"),
-        ("status m1", "invalid argument"),
-        ("run 1s 2s", "invalid argument"),
+        ("kill m1 after=m2", "unexpected argument"),
+        ("status m1", "unexpected argument"),
+        ("run 1s 2s", "unexpected argument"),
         ("run 10ms", "not a whole number of steps"),
         ("via m1 m2", "expected HOST=HOST"),
         ("heal m1", "m1 is not partitioned"),

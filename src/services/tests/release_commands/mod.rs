@@ -21,7 +21,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use goldenscript::{Command, Runner};
+use goldenscript::{Argument, Command, Context, Runner};
 use tonic::{Request, Status};
 
 use crate::api::labels::PREFIX;
@@ -35,6 +35,7 @@ use crate::services::controllers::orchestrator::jobs::schedule::JobTimer;
 use crate::services::model::drain;
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
+use crate::services::testutil::arguments::{take_settings, take_words};
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{ReconcilerDriver, World, format_states, objects};
 use crate::storage::By;
@@ -135,15 +136,20 @@ impl Script {
 
     fn deploy(&self, name: &str, command: &Command, rollback: Rollback) -> ScriptResult<()> {
         let mut service = self.find(name).unwrap_or_else(|_| objects::service(name));
-        for argument in command.args.iter().skip(1) {
+        let mut args = command.consume_args();
+        args.next_pos();
+        for (key, value) in take_settings(&mut args) {
             let spec = service.spec.get_or_insert_default();
             let labels = &mut spec.annotations.get_or_insert_default().labels;
-            match argument.key.as_ref().filter(|key| key.starts_with(PREFIX)) {
-                Some(key) if argument.value == "-" => _ = labels.remove(key),
-                Some(key) => _ = labels.insert(key.clone(), argument.value.clone()),
-                None => objects::set_service_key(&mut service, argument)?,
+            match value {
+                _ if !key.starts_with(PREFIX) => {
+                    objects::set_service_key(&mut service, key, value)?
+                }
+                "-" => _ = labels.remove(key),
+                _ => _ = labels.insert(key.to_owned(), value.to_owned()),
             }
         }
+        args.reject_next()?;
 
         let spec = service.spec;
         let Some(meta) = service.meta else {
@@ -255,21 +261,19 @@ fn check_arguments(command: &Command) -> ScriptResult<()> {
         _ => return Ok(()),
     };
     let mut args = command.consume_args();
-    if !word_counts.contains(&args.rest_pos().len()) {
+    if !word_counts.contains(&take_words(&mut args).len()) {
         return Err("wrong number of arguments".into());
     }
-    args.reject_rest()
+    args.reject_next()
 }
 
 impl Runner for Script {
-    fn run(&mut self, command: &Command) -> ScriptResult<String> {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, context: &Context) -> ScriptResult<String> {
         check_arguments(command)?;
-        let word = |position: usize| {
-            command
-                .args
-                .get(position)
-                .map_or("", |it| it.value.as_str())
-        };
+        let words = take_words(&mut command.consume_args());
+        let word = |position: usize| words.get(position).copied().unwrap_or_default();
         let name = word(0);
 
         match command.name.as_str() {
@@ -278,11 +282,11 @@ impl Runner for Script {
             "up-to-date" => return self.up_to_date(name),
             "doctor" => return Ok(self.doctor()),
             "job" => return Ok(describe_job(self.find(name)?.spec())),
-            "volumes" => return self.world.run(command),
+            "volumes" => return self.world.run(command, context),
             "status" | "progress" | "target" => {
                 let mut by_id = command.clone();
-                by_id.args[0].value = self.find(name)?.id;
-                return self.world.run(&by_id);
+                by_id.args[0] = Argument::Positional(self.find(name)?.id);
+                return self.world.run(&by_id, context);
             }
             "advance" => {
                 self.advance(objects::parse_duration(name)?);
@@ -328,7 +332,7 @@ impl Runner for Script {
                 };
                 self.change_leader();
             }
-            _ => _ = self.world.run(command)?,
+            _ => _ = self.world.run(command, context)?,
         }
 
         self.advance(Duration::from_secs(3));

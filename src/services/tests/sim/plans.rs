@@ -47,6 +47,7 @@ use crate::plan::runner::{ClusterCopy, PlanRunner};
 use crate::raft::MemberView;
 use crate::services::model::drain::status;
 use crate::services::rpc::control::ControlService;
+use crate::services::testutil::arguments::{take_parsed, take_words};
 use crate::services::testutil::{group, objects};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, CommittedEntry, Payload, Store, StoreObject};
@@ -63,7 +64,7 @@ const ATTEMPTS: u64 = 8;
 struct Case {
     action: PlanAction,
     /// The name and the settings of each service of a deploy.
-    services: Vec<(String, Vec<Argument>)>,
+    services: Vec<(String, Vec<(String, String)>)>,
     members: Vec<MemberView>,
     missing_images: Vec<ImageRef>,
     /// The log of the cluster before the action.
@@ -75,7 +76,7 @@ pub(super) async fn run_command(
     sim: &Simulation,
     args: &mut ArgumentConsumer<'_>,
 ) -> ScriptResult<String> {
-    let is_done = args.lookup_parse("do")?.unwrap_or(true);
+    let is_done = take_parsed(args, "do")?.unwrap_or(true);
     let case = Case::parse(sim, args)?;
     let mut report = case.plan(1)?;
     if !is_done {
@@ -100,31 +101,31 @@ pub(super) async fn run_command(
 
 impl Case {
     fn parse(sim: &Simulation, args: &mut ArgumentConsumer<'_>) -> ScriptResult<Case> {
-        let show_values = args.lookup_parse("values")?.unwrap_or(false);
+        let show_values = take_parsed(args, "values")?.unwrap_or(false);
         let mut missing_images = Vec::new();
-        if let Some(image) = args.lookup_parse::<String>("unknown-image")? {
+        if let Some(image) = take_parsed::<String>(args, "unknown-image")? {
             missing_images.push(ImageRef::parse(&image)?);
         }
-        let members = match args.lookup_parse::<usize>("managers")? {
+        let members = match take_parsed::<usize>(args, "managers")? {
             Some(count) => group::members(&vec![true; count]),
             None => vec![group::member(1, MANAGER_ID, true)],
         };
 
-        let mut services: Vec<(String, Vec<Argument>)> = Vec::new();
+        let mut services: Vec<(String, Vec<(String, String)>)> = Vec::new();
         let kind = match word(args)? {
             "deploy" => {
-                for argument in args.rest() {
-                    if argument.key.is_none() {
-                        services.push((argument.value.clone(), Vec::new()));
-                    } else {
+                for argument in args.by_ref() {
+                    if let Argument::KeyValue(key, value) = argument {
                         let (_, settings) = services.last_mut().ok_or("service missing")?;
-                        settings.push(argument.clone());
+                        settings.push((key.clone(), value.clone()));
+                    } else {
+                        services.push((argument.to_string(), Vec::new()));
                     }
                 }
                 Kind::Deploy(PlanDeploy {})
             }
             "lose" => Kind::Lose(PlanLoss {
-                node_ids: args.rest_pos().iter().map(|id| id.value.clone()).collect(),
+                node_ids: take_words(args).into_iter().map(str::to_owned).collect(),
             }),
             verb @ ("drain" | "force-drain" | "start-first-drain") => {
                 Kind::Drain(DrainNodeRequest {
@@ -136,7 +137,7 @@ impl Case {
             }
             other => return Err(format!("unknown action: {other}").into()),
         };
-        args.reject_rest()?;
+        args.reject_next()?;
 
         Ok(Case {
             action: PlanAction {
@@ -260,12 +261,12 @@ async fn deploy_service(
     control: &ControlService,
     store: &Store,
     name: &str,
-    settings: &[Argument],
+    settings: &[(String, String)],
 ) -> Result<()> {
     let stored = find::<Service>(store, name);
     let mut service = stored.as_deref().cloned().unwrap_or(objects::service(name));
-    for setting in settings {
-        match setting.name() {
+    for (key, value) in settings {
+        match key.as_str() {
             "prune" => {
                 let removal = RemoveServiceRequest {
                     service_id: service.id,
@@ -275,17 +276,16 @@ async fn deploy_service(
                     .map(drop);
             }
             "network" => {
-                let network = find::<Network>(store, &setting.value).expect("the network exists");
+                let network = find::<Network>(store, value).expect("the network exists");
                 attach(service.spec.get_or_insert_default(), &network.id);
             }
             "secret" => {
                 for reference in &mut container_mut(service.spec.get_or_insert_default()).secrets {
                     reference.secret_id =
-                        change_secret(control, store, &reference.secret_name, &setting.value)
-                            .await?;
+                        change_secret(control, store, &reference.secret_name, value).await?;
                 }
             }
-            _ => edit_spec(&mut service, setting).expect("a valid setting"),
+            _ => edit_spec(&mut service, key, value).expect("a valid setting"),
         }
     }
 

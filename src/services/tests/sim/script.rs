@@ -65,7 +65,7 @@ use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, UNIX_EPOCH};
 
-use goldenscript::{Argument, ArgumentConsumer, Command, Runner};
+use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Status;
 
@@ -89,6 +89,7 @@ use crate::api::types::{
     Service, ServiceSpec, Task, TaskState, mount,
 };
 use crate::services::testutil::START_UNIX_SECS;
+use crate::services::testutil::arguments::{take_parsed, take_settings, take_words};
 use crate::services::testutil::objects::{self, parse_duration, set_service_key};
 use crate::testutil::determinism::Determinism;
 
@@ -151,17 +152,12 @@ impl ScriptRunner {
 }
 
 impl Runner for ScriptRunner {
-    fn run(&mut self, command: &Command) -> ScriptResult<String> {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
         let sim = &mut self.sim;
         self.runtime.block_on(async {
-            let mut line = command.name.clone();
-            for argument in &command.args {
-                match &argument.key {
-                    Some(key) => write!(line, " {key}={}", argument.value)?,
-                    None => write!(line, " {}", argument.value)?,
-                }
-            }
-            sim.log(line);
+            sim.log(command.to_string());
 
             let mut args = command.consume_args();
             let running = Box::pin(run_command(sim, &command.name, &mut args));
@@ -171,7 +167,7 @@ impl Runner for ScriptRunner {
             };
             output.lines().for_each(|line| sim.log(line));
 
-            args.reject_rest()?;
+            args.reject_next()?;
             let mistake = sim.model.lock().trace.mistake.take();
             if let Some(mistake) = mistake
                 && !self.is_tolerant
@@ -185,11 +181,7 @@ impl Runner for ScriptRunner {
 }
 
 pub(super) fn word<'a>(args: &mut ArgumentConsumer<'a>) -> ScriptResult<&'a str> {
-    Ok(&args.next_pos().ok_or("argument missing")?.value)
-}
-
-pub(super) fn option<'a>(args: &mut ArgumentConsumer<'a>, key: &str) -> Option<&'a str> {
-    args.lookup(key).map(|argument| argument.value.as_str())
+    Ok(args.next_pos().ok_or("argument missing")?)
 }
 
 /// Takes the name of a service, which must have existed at some time. A mistyped name would look
@@ -259,12 +251,12 @@ async fn run_command(
         "cluster" => set_up(sim, args).await?,
         "join" => {
             let id = word(args)?;
-            sim.join(id, option(args, "hostname").unwrap_or(id)).await;
-            if let Some(architecture) = option(args, "arch") {
+            sim.join(id, args.take_key("hostname").unwrap_or(id)).await;
+            if let Some(architecture) = args.take_key("arch") {
                 change_host(sim, id, |host| host.architecture = architecture.to_owned());
             }
         }
-        "clock" => clock::set(sim, option(args, "ahead"), option(args, "behind"))?,
+        "clock" => clock::set(sim, args.take_key("ahead"), args.take_key("behind"))?,
         "rebalance" => Operator(sim).rebalance().await?,
         "fail-over" => sim.managers.fail_over(parse_duration(word(args)?)?).await,
         "interrupt" => {
@@ -341,7 +333,7 @@ async fn run_command(
             } else {
                 TaskState::Complete
             };
-            let task_ids = live_task_ids(sim, word(args)?, args.lookup_parse("slot")?);
+            let task_ids = live_task_ids(sim, word(args)?, take_parsed(args, "slot")?);
             for host in sim.model.lock().hosts.values_mut() {
                 host.kill(state, |task| task_ids.contains(&task.id));
             }
@@ -353,7 +345,7 @@ async fn run_command(
 }
 
 async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
-    if let Some(limit) = args.lookup_parse::<i64>("history")? {
+    if let Some(limit) = take_parsed::<i64>(args, "history")? {
         let set_limit = |spec: &mut ClusterSpec| {
             spec.orchestration
                 .get_or_insert_default()
@@ -361,7 +353,7 @@ async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> Script
         };
         Operator(sim).configure_cluster(set_limit).await;
     }
-    if let Some(deadline) = option(args, "drain") {
+    if let Some(deadline) = args.take_key("drain") {
         let set_deadline = |spec: &mut ClusterSpec| {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(DRAIN_DEADLINE_LABEL.to_owned(), deadline.to_owned());
@@ -369,12 +361,12 @@ async fn set_up(sim: &mut Simulation, args: &mut ArgumentConsumer<'_>) -> Script
         Operator(sim).configure_cluster(set_deadline).await;
     }
 
-    for number in 1..=args.lookup_parse::<u32>("hosts")?.unwrap_or(3) {
+    for number in 1..=take_parsed::<u32>(args, "hosts")?.unwrap_or(3) {
         let id = format!("n{number}");
         sim.join(&id, &id).await;
     }
     sim.wait(Duration::from_secs(1)).await;
-    if let Some(text) = option(args, "commit") {
+    if let Some(text) = args.take_key("commit") {
         sim.managers.commit_time.send_replace(parse_duration(text)?);
     }
     Ok(())
@@ -388,12 +380,12 @@ fn change_host(sim: &Simulation, id: &str, change: impl FnOnce(&mut Host)) {
 }
 
 fn change_hosts(sim: &Simulation, args: &mut ArgumentConsumer<'_>, change: fn(&mut Host)) {
-    let ids = args.rest_pos();
+    let ids = take_words(args);
     if ids.is_empty() {
         sim.note_mistake("no host is named");
     }
     for id in ids {
-        change_host(sim, &id.value, change);
+        change_host(sim, id, change);
     }
 }
 
@@ -440,28 +432,30 @@ async fn send_request(
         // Services, and what they refer to.
         "deploy" if operator.service(name).is_err() => {
             let mut service = objects::service(name);
-            for argument in args.rest_key() {
-                configure(operator, &mut service, argument).await?;
+            for (key, value) in take_settings(args) {
+                configure(operator, &mut service, key, value).await?;
             }
             operator.create(service.spec.unwrap_or_default()).await?;
         }
         "deploy" | "update" => {
-            let settings = args.rest_key();
+            let settings = take_settings(args);
             let mut service = Service::clone(&*operator.service(name)?);
-            for argument in settings {
-                configure(operator, &mut service, argument).await?;
+            for (key, value) in settings {
+                configure(operator, &mut service, key, value).await?;
             }
             operator
                 .update(name, |spec| spec.clone_from(service.spec()))
                 .await?;
         }
         "force" => operator.force_update(name).await?,
-        "auto-update" => operator.auto_update(name, option(args, "image")).await?,
+        "auto-update" => operator.auto_update(name, args.take_key("image")).await?,
         "renew" => operator.renew_credential(name).await?,
         "misuse" => operator.misuse(name).await?,
         "overwrite" => operator.overwrite(name).await?,
         "network" => {
-            let subnet = option(args, "subnet").map(|number| format!("172.30.{number}.0/28"));
+            let subnet = args
+                .take_key("subnet")
+                .map(|number| format!("172.30.{number}.0/28"));
             operator.create_network(name, subnet.as_deref()).await?;
         }
         "discard" => operator.discard(name).await?,
@@ -483,25 +477,25 @@ async fn send_request(
             } else {
                 request.stack = name.to_owned();
             }
-            for flag in args.rest_pos() {
-                match flag.value.as_str() {
+            for flag in take_words(args) {
+                match flag {
                     "prune" => request.prune = true,
                     "dry-run" => request.dry_run = true,
                     other => return Err(format!("invalid argument '{other}'").into()),
                 }
             }
-            let ago = option(args, "ago").map(parse_duration).transpose()?;
+            let ago = args.take_key("ago").map(parse_duration).transpose()?;
             operator.restore(request, ago).await?;
         }
         "remove-task" => {
-            for task_id in live_task_ids(operator.0, name, args.lookup_parse("slot")?) {
+            for task_id in live_task_ids(operator.0, name, take_parsed(args, "slot")?) {
                 operator.remove_task(task_id).await?;
             }
         }
 
         // Nodes and their volumes.
         "drain" | "force-drain" | "start-first-drain" => {
-            let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
+            let others = take_words(args);
             let mut result = Ok(());
             for id in [name].into_iter().chain(others) {
                 let request = DrainNodeRequest {
@@ -515,7 +509,7 @@ async fn send_request(
             result?;
         }
         "docker-drain" | "pause" | "activate" => {
-            let others = args.rest_pos().into_iter().map(|it| it.value.as_str());
+            let others = take_words(args);
             for id in [name].into_iter().chain(others) {
                 let set = |to| operator.update_node(id, move |spec| spec.set_availability(to));
                 match verb {
@@ -541,7 +535,7 @@ async fn send_request(
         "remove-node" => operator.remove_node(name).await?,
         "restore-node" => operator.restore_node(name).await?,
         "replace-node" => operator.replace_node(name, word(args)?).await?,
-        "release" => operator.release(name, option(args, "node")).await?,
+        "release" => operator.release(name, args.take_key("node")).await?,
         _ => return Err(format!("unknown command: {verb}").into()),
     }
     Ok(())
@@ -569,15 +563,15 @@ async fn send_request(
 async fn configure(
     operator: Operator<'_>,
     service: &mut Service,
-    argument: &Argument,
+    key: &str,
+    value: &str,
 ) -> ScriptResult<()> {
-    let (key, value) = (argument.name(), argument.value.as_str());
     let spec = service.spec.get_or_insert_default();
     match key {
         "config" if value != "none" => operator.deploy_config(spec, value).await?,
         "secret" if value != "none" => operator.deploy_secret(spec, value).await?,
         "network" if value != "none" => attach(spec, &operator.find::<Network>(value)?.id),
-        _ => edit_spec(service, argument)?,
+        _ => edit_spec(service, key, value)?,
     }
     Ok(())
 }
@@ -594,14 +588,7 @@ pub(super) fn attach(spec: &mut ServiceSpec, network_id: &str) {
 }
 
 /// Applies a setting of [`configure`] that refers to no other object.
-pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
-    let set = |service: &mut Service, key: &str, value: &str| {
-        let mut argument = argument.clone();
-        argument.key = Some(key.to_owned());
-        argument.value = value.to_owned();
-        set_service_key(service, &argument)
-    };
-    let (key, value) = (argument.name(), argument.value.as_str());
+pub(super) fn edit_spec(service: &mut Service, key: &str, value: &str) -> ScriptResult<()> {
     let spec = service.spec.get_or_insert_default();
 
     match key {
@@ -637,8 +624,8 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
                 ports.push(port);
             }
         }
-        "gigabytes" => set(service, "memory", &format!("{value}000000000"))?,
-        "gpus" => set(service, "generic", &format!("gpu={value}"))?,
+        "gigabytes" => set_service_key(service, "memory", &format!("{value}000000000"))?,
+        "gpus" => set_service_key(service, "generic", &format!("gpu={value}"))?,
         "volume" | "read" | "bind" | "disk" | "read-disk" | "unmount" => {
             let (value, target) = match value.split_once(':') {
                 Some((name, target)) => (name, target.to_owned()),
@@ -687,14 +674,14 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
             container_mut(spec).stop_grace_period = Some(time::from_std(parse_duration(value)?))
         }
         "order" | "failure" | "parallelism" | "monitor" => {
-            set(service, &format!("update.{key}"), value)?;
+            set_service_key(service, &format!("update.{key}"), value)?;
             if value != "rollback" {
-                set(service, &format!("rollback.{key}"), value)?;
+                set_service_key(service, &format!("rollback.{key}"), value)?;
             }
         }
         "host-port" => {
             spec.endpoint = None;
-            set(service, "port", &format!("host:{value}"))?;
+            set_service_key(service, "port", &format!("host:{value}"))?;
         }
         "every" => {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
@@ -733,7 +720,7 @@ pub(super) fn edit_spec(service: &mut Service, argument: &Argument) -> ScriptRes
                 .labels
                 .insert(AFFINITY.to_owned(), value.to_owned());
         }
-        _ => set_service_key(service, argument)?,
+        _ => set_service_key(service, key, value)?,
     }
     Ok(())
 }
@@ -854,9 +841,9 @@ fn mistake_fails_a_script() {
         ("show wbe", "no service wbe"),
         ("crash web slot=2", "no such process"),
         ("stop-stack shop", "no stack shop"),
-        ("status web now", "invalid argument"),
-        ("backup create now", "invalid argument"),
-        ("rollback missing now", "invalid argument"),
+        ("status web now", "unexpected argument"),
+        ("backup create now", "unexpected argument"),
+        ("rollback missing now", "unexpected argument"),
         ("restore web purne", "invalid argument"),
         ("update web order=start-frist", "unknown order"),
     ] {

@@ -19,7 +19,7 @@ use tonic::{Result, Status};
 
 use super::host::Power;
 use super::operator::{Operator, request};
-use super::script::{ScriptResult, option, word};
+use super::script::{ScriptResult, word};
 use super::{REACTION_TIME, Rule, Simulation};
 use crate::api::types::control_server::Control;
 use crate::api::types::volume_access_mode::{AccessType, MountVolume, Scope, Sharing};
@@ -85,11 +85,11 @@ pub(super) fn default_spec(name: &str) -> VolumeSpec {
 
 fn parse_spec(args: &mut ArgumentConsumer<'_>) -> ScriptResult<VolumeSpec> {
     let mut spec = default_spec(word(args)?);
-    spec.group = option(args, "group").unwrap_or_default().to_owned();
-    if let Some(driver) = option(args, "driver") {
+    spec.group = args.take_key("group").unwrap_or_default().to_owned();
+    if let Some(driver) = args.take_key("driver") {
         spec.driver.get_or_insert_default().name = driver.to_owned();
     }
-    if let Some(zone) = option(args, "zone") {
+    if let Some(zone) = args.take_key("zone") {
         let segments = [("zone".to_owned(), zone.to_owned())].into();
         spec.accessibility_requirements = Some(TopologyRequirement {
             requisite: vec![Topology { segments }],
@@ -97,12 +97,12 @@ fn parse_spec(args: &mut ArgumentConsumer<'_>) -> ScriptResult<VolumeSpec> {
         });
     }
     let access = spec.access_mode.get_or_insert_default();
-    access.set_scope(match option(args, "scope").unwrap_or("single") {
+    access.set_scope(match args.take_key("scope").unwrap_or("single") {
         "single" => Scope::SingleNode,
         "multi" => Scope::MultiNode,
         other => return Err(format!("unknown scope: {other}").into()),
     });
-    access.set_sharing(match option(args, "sharing").unwrap_or("none") {
+    access.set_sharing(match args.take_key("sharing").unwrap_or("none") {
         "none" => Sharing::None,
         "readonly" => Sharing::ReadOnly,
         "onewriter" => Sharing::OneWriter,

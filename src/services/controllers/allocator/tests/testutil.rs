@@ -44,10 +44,17 @@ pub(crate) struct Harness {
 }
 
 impl goldenscript::Runner for Harness {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
-        let args = command.args.iter().map(|arg| match &arg.key {
-            Some(key) => (key.as_str(), arg.value.as_str()),
-            None => (arg.value.as_str(), ""),
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
+        let args = command.args.iter().map(|arg| match arg {
+            goldenscript::Argument::KeyValue(key, value) => (key.as_str(), value.as_str()),
+            goldenscript::Argument::Positional(word) => (word.as_str(), ""),
+            _ => panic!("unknown kind of argument: {arg}"),
         });
         let args = Vec::from_iter(args);
 
@@ -69,7 +76,7 @@ impl goldenscript::Runner for Harness {
         Ok(self.command(&command.name, &args))
     }
 
-    fn end_block(&mut self) -> Result<String, Box<dyn Error>> {
+    fn end_block(&mut self, _: &goldenscript::Block) -> Result<String, Box<dyn Error>> {
         Ok(self.run_until_idle())
     }
 }

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use goldenscript::Argument;
 use tonic::transport::Channel;
 use tonic::{Result, Status};
 
@@ -133,17 +132,17 @@ impl Client {
     pub(super) async fn configure(
         &mut self,
         service: &mut Service,
-        settings: &[Argument],
+        settings: &[(&str, String)],
     ) -> Result<()> {
-        for setting in settings {
-            let (spec, name) = (service.spec.get_or_insert_default(), setting.value.as_str());
-            match setting.name() {
+        for (key, value) in settings {
+            let (spec, name) = (service.spec.get_or_insert_default(), value.as_str());
+            match *key {
                 "secret" if name != "none" => {
                     container_mut(spec).secrets = vec![self.secret(name).await?]
                 }
                 "network" if name != "none" => attach(spec, self.network_id(name)?),
                 "needs" => container_mut(spec).env = vec![format!("{NEEDS_PREFIX}{name}")],
-                _ => edit_spec(service, setting).expect("a valid setting"),
+                _ => edit_spec(service, key, value).expect("a valid setting"),
             }
         }
         // The CLI always sends these.

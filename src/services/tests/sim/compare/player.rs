@@ -22,7 +22,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use goldenscript::{Argument, Command};
+use goldenscript::Command;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Result, Status};
 
@@ -45,6 +45,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{NodeSpec, Task, TaskState, node_status};
+use crate::services::testutil::arguments::{take_settings, take_words};
 use crate::services::testutil::objects::{self, parse_duration};
 
 /// Time after which a story is taken to hang.
@@ -221,8 +222,8 @@ pub(super) async fn play(
 
     // Run the commands and sample the hosts at the same time.
     let script = async {
-        for command in &story.commands()[1..] {
-            player.run(command).await;
+        for (line, command) in (1..).zip(&story.commands()).skip(1) {
+            player.run(line, command).await;
         }
         observer.borrow_mut().log(Kind::End, "story");
     };
@@ -270,24 +271,22 @@ fn is_running(task: &Task) -> bool {
 }
 
 impl<M: Manager> Player<'_, M> {
-    async fn run(&mut self, command: &Command) {
+    async fn run(&mut self, line: usize, command: &Command) {
         let done_at = Instant::now() + COMMAND_TIME;
         let (verb, mut args) = (command.name.as_str(), command.consume_args());
         let objects = Vec::from_iter(
-            args.rest_pos()
-                .iter()
-                .flat_map(|it| self.resolve(&it.value)),
+            take_words(&mut args)
+                .into_iter()
+                .flat_map(|it| self.resolve(it)),
         );
         let objects = Vec::from_iter(objects.iter().map(String::as_str));
 
         if verb == "drain" && self.commands == Commands::Guide {
-            return Box::pin(self.drain_by_guide(command, &objects)).await;
+            return Box::pin(self.drain_by_guide(line, &objects)).await;
         }
 
-        let mut settings = Vec::from_iter(args.rest_key().into_iter().cloned());
-        for setting in &mut settings {
-            setting.value = self.resolve(&setting.value).concat();
-        }
+        let resolve = |(key, value)| (key, self.resolve(value).concat());
+        let settings = Vec::from_iter(take_settings(&mut args).into_iter().map(resolve));
 
         // Repeat a request that has lost a race with one of the manager's own writes.
         for attempt in 1..=ATTEMPTS {
@@ -298,10 +297,7 @@ impl<M: Manager> Player<'_, M> {
                     sleep(COMMAND_TIME / 10).await;
                     continue;
                 }
-                Err(status) => self.log(
-                    Kind::Refused,
-                    format!("{} {}", command.line_number, status.message()),
-                ),
+                Err(status) => self.log(Kind::Refused, format!("{line} {}", status.message())),
                 Ok(()) if UNLOGGED.contains(&verb) => {}
                 Ok(()) => self.log(Kind::Command, format!("{verb} {}", objects.join(" "))),
             }
@@ -317,7 +313,7 @@ impl<M: Manager> Player<'_, M> {
 
     /// Drains hosts with `swarmctl`. A failure counts as a refused request. The operator then uses
     /// Docker's command, so that the rest of the story can still be compared.
-    async fn drain_by_guide(&mut self, command: &Command, hosts: &[&str]) {
+    async fn drain_by_guide(&mut self, line: usize, hosts: &[&str]) {
         let started = Instant::now();
         self.log(Kind::Command, format!("drain {}", hosts.join(" ")));
         self.log(Kind::Swarmctl, "begins".to_owned());
@@ -327,10 +323,7 @@ impl<M: Manager> Player<'_, M> {
                 Err(status) => Err(status),
             };
             if let Err(status) = result {
-                self.log(
-                    Kind::Refused,
-                    format!("{} {}", command.line_number, status.message()),
-                );
+                self.log(Kind::Refused, format!("{line} {}", status.message()));
                 // This line of the story has already been logged as refused.
                 let _ = self
                     .client
@@ -355,7 +348,12 @@ impl<M: Manager> Player<'_, M> {
             .unwrap_or_else(|| vec![word.to_owned()])
     }
 
-    async fn execute(&mut self, verb: &str, objects: &[&str], settings: &[Argument]) -> Result<()> {
+    async fn execute(
+        &mut self,
+        verb: &str,
+        objects: &[&str],
+        settings: &[(&str, String)],
+    ) -> Result<()> {
         match (verb, objects) {
             ("wait", [time]) => {
                 self.wait(duration(time).saturating_sub(self.drain_time))
@@ -381,7 +379,7 @@ impl<M: Manager> Player<'_, M> {
             ("remove", [service]) => self.client.remove(service).await?,
             ("discard", [name]) => self.client.discard(name).await?,
             ("network", [name]) => {
-                let prefix = settings.first().map_or("24", |it| it.value.as_str());
+                let prefix = settings.first().map_or("24", |(_, value)| value.as_str());
                 let id = self.client.create_network(name, prefix).await?;
                 self.observer
                     .borrow_mut()
@@ -406,7 +404,12 @@ impl<M: Manager> Player<'_, M> {
         Ok(())
     }
 
-    async fn send_spec(&mut self, verb: &str, name: &str, settings: &[Argument]) -> Result<()> {
+    async fn send_spec(
+        &mut self,
+        verb: &str,
+        name: &str,
+        settings: &[(&str, String)],
+    ) -> Result<()> {
         let mut service = match verb {
             "deploy" => objects::service(name),
             _ => self.client.service(name).await?,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use goldenscript::{Command, Runner};
+use goldenscript::{Command, Context, Runner};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -10,6 +10,7 @@ use rand::seq::IndexedRandom as _;
 use super::super::random::choose;
 use super::super::script::ScriptResult;
 use super::files::read_sections;
+use crate::services::testutil::arguments::take_parsed;
 
 /// The seeds from this one on expand the symbol `stack story`, and the others `story`.
 pub(super) const FIRST_STACK_SEED: u64 = 1_000_000;
@@ -33,7 +34,9 @@ impl Story {
     pub(super) fn commands(&self) -> Vec<Command> {
         struct Collector(Vec<Command>);
         impl Runner for Collector {
-            fn run(&mut self, command: &Command) -> ScriptResult<String> {
+            type Command = Command;
+
+            fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
                 self.0.push(command.clone());
                 Ok(String::new())
             }
@@ -51,9 +54,7 @@ impl Story {
     }
 
     pub(super) fn host_names(&self) -> Vec<String> {
-        let count = self.commands()[0]
-            .consume_args()
-            .lookup_parse::<u8>("hosts");
+        let count = take_parsed::<u8>(&mut self.commands()[0].consume_args(), "hosts");
         let numbers = 1..=count.expect("a number of hosts").unwrap_or(1);
         numbers.map(|number| format!("n{number}")).collect()
     }
