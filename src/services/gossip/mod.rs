@@ -158,15 +158,17 @@ impl Rendezvous {
             listen.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
         }
 
-        for attempt in 0u64.. {
+        let mut is_first_attempt = true;
+        loop {
             match Transport::bind(listen, SocketAddr::new(self.advertise, PORT), directory).await {
                 Ok(transport) => {
                     info!(%listen, "gossip rendezvous started");
                     transport.run().await;
                 }
-                Err(error) if attempt == 0 => warn!(%listen, %error, "cannot bind gossip port"),
+                Err(error) if is_first_attempt => warn!(%listen, %error, "cannot bind gossip port"),
                 Err(_) => {}
             }
+            is_first_attempt = false;
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

@@ -125,8 +125,8 @@ fn leader_stays_while_it_commits_with_a_voter_that_has_stopped_storing() -> Resu
     let term = status(&cluster, 0).term;
 
     // Only host 1 stores the first write, and no follower stores the second.
-    for host in 2..5 {
-        cluster.hosts[host].is_lagging = true;
+    for host in &mut cluster.hosts[2..5] {
+        host.is_lagging = true;
     }
     let first = cluster.write(0).unwrap();
     cluster.run(SECOND)?;
