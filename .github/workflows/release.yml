@@ -19,6 +19,12 @@ jobs:
           persist-credentials: false
       - name: Check that the tag names the version in Cargo.toml
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      # The oldest version that Cargo.toml allows.
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: "1.100"
+          targets: aarch64-unknown-linux-gnu
+          components: llvm-tools
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
