@@ -115,11 +115,11 @@ impl Case {
         let kind = match word(args)? {
             "deploy" => {
                 for argument in args.by_ref() {
-                    if let Argument::KeyValue(key, value) = argument {
+                    if let Argument::Positional(name) = argument {
+                        services.push((name.clone(), Vec::new()));
+                    } else if let Argument::KeyValue(key, value) = argument {
                         let (_, settings) = services.last_mut().ok_or("service missing")?;
                         settings.push((key.clone(), value.clone()));
-                    } else {
-                        services.push((argument.to_string(), Vec::new()));
                     }
                 }
                 Kind::Deploy(PlanDeploy {})
