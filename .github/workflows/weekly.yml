@@ -33,4 +33,6 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - if: matrix.target == 'test-dist'
+        run: rustup target add aarch64-unknown-linux-gnu && rustup component add llvm-tools
       - run: make ${{ matrix.target }}
