@@ -1,7 +1,7 @@
 //! Corrupt database files. An intact copy of the cluster's state is never given up for one.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::harness::members::{
     id_of, kill_together, leader_of, raft_ids, rejoin, start_managers, status, wait_applied,
@@ -13,7 +13,7 @@ use crate::recovery::mistakes::{
     FORCE, create_large_config, set_flags, set_join_flags, wait_status,
 };
 
-/// Starts managers that hold three large configs in an SST file.
+/// Starts managers that hold three large configs in an SST file that nothing reads unasked.
 fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
     let mut nodes = start_managers(count);
     for name in ["c1", "c2", "c3"] {
@@ -26,7 +26,39 @@ fn start_managers_with_sst_files(count: usize) -> Vec<Swarmd> {
         node.start_and_wait_for_socket();
     }
     wait_converged(&nodes);
+
+    // RocksDB rewrites a file that it made from the WAL after the next write. If it met the
+    // corruption then, the manager would abort.
+    wait_for("a write succeeds", TIMEOUT, || {
+        stdout(nodes[0].ctl_output(&["cluster", "update", "--task-history-limit", "4"]))
+    });
+    nodes.iter().for_each(wait_sst_file_rewritten);
     nodes
+}
+
+/// Waits until the configs are only in a file that is newer than the WAL of the last start.
+fn wait_sst_file_rewritten(node: &Swarmd) {
+    let wal = database_files(node, "log").max().unwrap();
+    wait_for("the SST file is rewritten", TIMEOUT, || {
+        let tables = database_files(node, "sst").filter(|table| size_of_file(table) > 1_000_000);
+        // RocksDB numbers all its files in one sequence.
+        match tables.min() {
+            Some(oldest) if oldest > wal => Ok(()),
+            oldest => Err(format!("{oldest:?} is not newer than {wal:?}")),
+        }
+    });
+}
+
+fn database_files(node: &Swarmd, extension: &str) -> impl Iterator<Item = PathBuf> {
+    let files = std::fs::read_dir(node.state_dir().join("raft/db/1")).unwrap();
+    files
+        .map(|entry| entry.unwrap().path())
+        .filter(move |path| path.extension() == Some(extension.as_ref()))
+}
+
+/// A file that a compaction has just removed counts as empty.
+fn size_of_file(path: &Path) -> u64 {
+    path.metadata().map_or(0, |file| file.len())
 }
 
 pub fn overwrite(file: &Path, offset: u64) {
@@ -35,11 +67,7 @@ pub fn overwrite(file: &Path, offset: u64) {
 }
 
 pub fn corrupt_sst_file(node: &Swarmd) {
-    let files = std::fs::read_dir(node.state_dir().join("raft/db/1")).unwrap();
-    let table = files
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
-        .max_by_key(|path| path.metadata().map_or(0, |file| file.len()));
+    let table = database_files(node, "sst").max_by_key(|table| size_of_file(table));
     // This offset is in the middle of the three configs.
     overwrite(&table.unwrap(), 600_000);
 }
@@ -79,10 +107,6 @@ fn restarted_follower_reports_a_corrupt_table_and_aborts_only_once() {
     let mut nodes = start_managers_with_sst_files(3);
     let leader = leader_of(&nodes);
     nodes.rotate_left(leader);
-
-    // RocksDB may rewrite a new table file after the next write. Only then is the file cold.
-    nodes[0].ctl(&["config", "create", "later", "/proc/version"]);
-    wait_applied(&nodes);
     nodes[2].kill();
     corrupt_sst_file(&nodes[2]);
 
