@@ -232,12 +232,17 @@ impl Switch<'_> {
             labels.insert(AFFINITY_LABEL.to_owned(), affinity.clone());
         }
 
-        let is_stopped = matches!(observation.host.swarmd, None | Some(Membership::Inactive));
-        if plan.actions.contains(&Action::Join) && is_stopped {
+        let is_idle =
+            |swarmd: &Option<Membership>| matches!(swarmd, None | Some(Membership::Inactive));
+        if plan.actions.contains(&Action::Join) && is_idle(&observation.host.swarmd) {
             let port = inventory.swarmd_port(&observation.cluster);
             let listen = addresses(observation, port).await?.listen;
-            let error = TcpListener::bind(listen).err();
-            inventory.taken_addr = error.map(|error| format!("{listen} ({error})"));
+            // `swarmd` itself has the port if an interrupted run's request to join has just arrived.
+            if let Some(error) = TcpListener::bind(listen).err()
+                && is_idle(&self.host.membership().await.ok())
+            {
+                inventory.taken_addr = Some(format!("{listen} ({error})"));
+            }
 
             let managers = observation.cluster.nodes.iter().filter_map(raft_addr);
             for addr in managers.filter(|addr| Some(addr.ip()) != self.nat_address) {
