@@ -40,15 +40,16 @@ fn logs_are_filtered_and_warn_when_a_node_is_down() {
     // Wait for three lines from each of the two nodes.
     (0..6).for_each(|_| assert!(log_stream.next().starts_with("web.")));
     for (flag, expected) in [
-        ("--tail=2", "2\n3\n"),
+        ("--tail=2", "2 2 3 3"),
         ("--tail=0", ""),
-        ("--since=1h", "1\n2\n3\n"),
+        ("--since=1h", "1 1 2 2 3 3"),
         ("--since=2999-01-01T00:00:00Z", ""),
     ] {
-        assert_eq!(
-            nodes[0].ctl(&["service", "logs", "--raw", flag, "web"]),
-            expected.repeat(2)
-        );
+        // The lines of the two nodes may interleave.
+        let output = nodes[0].ctl(&["service", "logs", "--raw", flag, "web"]);
+        let mut lines = Vec::from_iter(output.lines());
+        lines.sort_unstable();
+        assert_eq!(lines.join(" "), expected);
     }
 
     nodes[1].kill();
