@@ -1,9 +1,9 @@
 //! Code shared by the command-line tools.
 //!
 //! These modules parse arguments ([`units`]), read credentials ([`passphrase`],
-//! [`unlock`]), connect to a manager ([`connect`]) and render results ([`output`], [`explain`]).
-//! Results go to standard output and [`progress`] to standard error, so output can be piped.
-//! [`calibrate`] measures the disk for the benchmarks.
+//! [`unlock`]), connect to a manager ([`connect`]) and render results ([`output`], [`text`],
+//! [`explain`]). Results go to standard output and [`progress`] to standard error, so output can be
+//! piped. [`calibrate`] measures the disk for the benchmarks.
 
 pub mod calibrate;
 pub mod connect;
@@ -14,6 +14,7 @@ pub mod passphrase;
 pub mod progress;
 pub mod restore;
 pub mod source;
+pub mod text;
 pub mod units;
 pub mod unlock;
 pub mod verdict;

@@ -2,7 +2,8 @@
 //!
 //! Much of the output quotes what other people wrote, such as a constraint or a task's error. Such
 //! text must neither control the operator's terminal nor pass for a line of ours, so every function
-//! here but [`print_verbatim`] blanks or escapes control characters.
+//! here but [`print_verbatim`] blanks or escapes control characters. Colours therefore need
+//! a [`Text`](super::text::Text).
 
 use crate::api;
 use crate::storage::AnyObject;
@@ -84,7 +85,7 @@ pub fn sanitize(text: &str) -> String {
 
 /// Like [`sanitize`], for a text whose line breaks and tabs are its own. A text without other control
 /// characters is not copied, because it may be a key.
-fn sanitize_lines(text: &str) -> Cow<'_, str> {
+pub fn sanitize_lines(text: &str) -> Cow<'_, str> {
     let is_escape = |c: char| api::naming::is_unprintable(c) && !matches!(c, '\n' | '\t');
     if !text.contains(is_escape) {
         return Cow::Borrowed(text);

@@ -29,6 +29,7 @@ pub mod registry;
 #[path = "../../src/testutil/scale.rs"]
 mod scale;
 pub mod swarmd;
+pub mod terminal;
 pub mod watches;
 
 use std::ffi::OsStr;

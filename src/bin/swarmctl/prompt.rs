@@ -2,11 +2,13 @@
 
 use anyhow::bail;
 
+use swarm_manager::cli::output::sanitize_lines;
+
 /// Asks until the answer is yes or no.
 pub fn ask(question: &str) -> anyhow::Result<bool> {
     const ATTEMPTS_MAX: usize = 3;
     for _ in 0..ATTEMPTS_MAX {
-        eprint!("{question} [y/n] ");
+        eprint!("{} [y/n] ", sanitize_lines(question));
         let Some(answer) = std::io::stdin().lines().next() else {
             break;
         };

@@ -9,4 +9,5 @@ pub mod service_modes;
 pub mod services;
 pub mod systemd;
 pub mod tech_stack;
+pub mod terminal;
 pub mod volumes;

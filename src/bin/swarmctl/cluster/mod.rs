@@ -28,8 +28,8 @@ use swarm_manager::api::types::*;
 use swarm_manager::cells;
 use swarm_manager::cli::output::{
     self, Format, Row, print_json, print_line, print_message, print_rows, print_text,
-    print_text_or_message,
 };
+use swarm_manager::cli::text::Text;
 use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::raft::{QuorumStatus, contact, failure_tolerance};
 use swarm_manager::services::monitor::evaluate_status;
@@ -218,18 +218,26 @@ fn data_key_text(status: &StatusResponse) -> Option<String> {
 
 async fn status(context: &mut Context) -> anyhow::Result<()> {
     let status = context.status().await?;
-    print_text_or_message(context.format, &status_text(&status), &status)
+    match context.format {
+        Format::Table => status_report(&status).print(),
+        Format::Json => print_message(&status),
+    }
 }
 
-fn status_text(status: &StatusResponse) -> String {
+/// Describes the manager and its group, and then what is wrong with them.
+fn status_report(status: &StatusResponse) -> Text {
+    let summary = Text::plain(&status_summary(status));
     let findings = evaluate_status(status.clone());
-    let findings: String = findings
-        .iter()
-        .map(|finding| format!("\n{}", doctor::to_text(finding)))
-        .collect();
+    if findings.is_empty() {
+        return summary;
+    }
+    summary + Text::plain("\n") + doctor::to_text(&findings)
+}
+
+fn status_summary(status: &StatusResponse) -> String {
     if status.locked {
         return format!(
-            "Manager {} of cluster {}\n{findings}",
+            "Manager {} of cluster {}\n",
             status.node_id, status.cluster_id
         );
     }
@@ -243,6 +251,7 @@ fn status_text(status: &StatusResponse) -> String {
 
     let mut text = String::new();
     for (name, value) in fields {
+        let value = output::sanitize(&value);
         text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
     }
     text.push('\n');
@@ -262,7 +271,7 @@ fn status_text(status: &StatusResponse) -> String {
     if leader.is_some() && !status.is_leader {
         text.push_str("\nMatch and lag are known to the leader only.\n");
     }
-    text + &findings
+    text
 }
 
 /// Returns the names and values of the fields that every status has.
@@ -622,6 +631,10 @@ mod tests {
             members: reachable.iter().enumerate().map(member).collect(),
             ..Default::default()
         }
+    }
+
+    fn status_text(status: &StatusResponse) -> String {
+        status_report(status).uncoloured()
     }
 
     #[test]

@@ -11,7 +11,9 @@ use crate::prompt::ask;
 use swarm_manager::api::PREVIOUS_VERSION;
 use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::*;
-use swarm_manager::cli::output::{print_line, print_text, print_text_or_message, sanitize};
+use swarm_manager::cli::output::{
+    print_line, print_text, print_text_or_message, sanitize, sanitize_lines,
+};
 use swarm_manager::cli::restore::{
     ContainerNames, awaited_volumes, containers, describe, silent_nodes,
 };
@@ -157,7 +159,7 @@ pub async fn accept_volumes(
         "the restored host has not checked the volumes yet; it does once swarmd and Docker run \
          there as a manager"
     );
-    eprint!("{}", awaited_volumes(&report));
+    eprint!("{}", sanitize_lines(&awaited_volumes(&report)));
     ensure!(
         report.awaited_volumes.is_empty(),
         "cannot accept a volume without data"

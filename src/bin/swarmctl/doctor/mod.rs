@@ -6,7 +6,6 @@ mod redact;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
-use console::style;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -14,7 +13,8 @@ use crate::context::Context;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
 use swarm_manager::api::admin::{DiagnoseRequest, Finding, NotifyTestRequest};
 use swarm_manager::api::findings::{Severity, format_remedies};
-use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};
+use swarm_manager::cli::output::{Format, print_json, sanitize};
+use swarm_manager::cli::text::{Emphasis, Text};
 use swarm_manager::note;
 
 pub const HELP: &str = "\
@@ -87,7 +87,7 @@ pub async fn report(
     if format == Format::Json {
         print_json(&Value::from_iter(findings.iter().map(to_json)))?;
     } else {
-        print_text(&findings.iter().map(to_text).collect::<Vec<_>>().join("\n"))?;
+        to_text(&findings).print()?;
     }
 
     if least == Severity::Note {
@@ -98,23 +98,27 @@ pub async fn report(
     Ok(findings)
 }
 
-pub fn to_text(finding: &Finding) -> String {
-    let severity = style(finding.severity.to_uppercase()).bold();
-    let severity = if finding.severity() == Severity::Critical {
-        severity.red()
-    } else {
-        severity.yellow()
+/// Formats findings, with an empty line between them.
+pub fn to_text(findings: &[Finding]) -> Text {
+    let texts = findings.iter().map(finding_text);
+    let joined = texts.reduce(|all, next| all + Text::plain("\n") + next);
+    joined.unwrap_or_default()
+}
+
+fn finding_text(finding: &Finding) -> Text {
+    let emphasis = match finding.severity() {
+        Severity::Critical => Emphasis::Critical,
+        Severity::Warning | Severity::Note => Emphasis::Warning,
     };
 
-    let mut text = format!(
-        "{severity} {}: {}",
-        finding.check,
-        sanitize(&finding.message)
-    );
+    let mut text = format!(" {}: {}", finding.check, sanitize(&finding.message));
     if !finding.task_error.is_empty() {
         text += &format!("\n  Error: {}", sanitize(&finding.task_error));
     }
-    text + &format_remedies(finding.fix.lines().map(sanitize)) + "\n"
+    text += &format_remedies(finding.fix.lines().map(sanitize));
+    text += "\n";
+
+    Text::emphasized(&finding.severity.to_uppercase(), emphasis) + Text::plain(&text)
 }
 
 fn to_json(finding: &Finding) -> Value {
