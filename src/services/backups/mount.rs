@@ -12,17 +12,14 @@
 //!
 //! All functions but [`locate`] block, and those that take a backup directory may hang.
 
-use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::BackupFailure;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
-use crate::storage::external::mount_table::{self, Mount};
-use crate::storage::external::share;
+use crate::storage::external::mount_table::Mount;
+use crate::storage::external::observation::Observation;
 
 /// The mount of a backup directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,67 +185,26 @@ impl Location {
     }
 }
 
-/// A backup directory, as the kernel shows it.
-struct Observation {
-    /// The path without links.
-    resolved: PathBuf,
-    mounts: Vec<Mount>,
-    /// The ID of the mount in which the directory or its nearest parent could be opened.
-    opened: Option<u64>,
-}
+/// Returns the mount on which a directory depends, unless the state depends on it too.
+fn own_mount(seen: &Observation, state_dir: &Path) -> Option<OwnMount> {
+    let holder = seen.holder()?;
+    let mut related = seen.mounts.iter().filter(|it| it.device == holder.device);
 
-impl Observation {
-    fn of(directory: &Path) -> Observation {
-        let resolved = share::resolve(directory);
+    // A bind mount within one file system, as by systemd's `ReadWritePaths=`, changes nothing
+    // about the place of the backups.
+    let above = related
+        .clone()
+        .filter(|it| seen.resolved.starts_with(&it.point));
+    let outermost = above.min_by_key(|it| it.point.components().count())?;
 
-        // Opening the directory or its nearest parent makes an automounter act, and the open handle
-        // keeps the mount from expiring until the table has been read. Any other error ends the
-        // search, because each further attempt would make the automounter try again.
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let open = |path: &Path| rustix::fs::open(path, flags, Mode::empty());
-        let attempt = resolved
-            .ancestors()
-            .map(open)
-            .find(|it| !matches!(it, Err(Errno::NOENT)));
-        let handle = attempt.and_then(Result::ok);
-
-        Observation {
-            opened: handle
-                .as_ref()
-                .and_then(|it| mount_table::mount_id(it.as_fd())),
-            mounts: mount_table::read(),
-            resolved,
-        }
-    }
-
-    /// Returns the mount that holds the directory. The paths in the table are only the second
-    /// choice, because the table also lists a mount that a later one above it hides.
-    fn holder(&self) -> Option<&Mount> {
-        let opened = self.mounts.iter().find(|it| Some(it.id) == self.opened);
-        opened.or_else(|| mount_table::holder(&self.mounts, &self.resolved))
-    }
-
-    /// Returns the mount on which the directory depends, unless the state depends on it too.
-    fn own_mount(&self, state_dir: &Path) -> Option<OwnMount> {
-        let holder = self.holder()?;
-        let mut related = self.mounts.iter().filter(|it| it.device == holder.device);
-
-        // A bind mount within one file system, as by systemd's `ReadWritePaths=`, changes nothing
-        // about the place of the backups.
-        let above = related
-            .clone()
-            .filter(|it| self.resolved.starts_with(&it.point));
-        let outermost = above.min_by_key(|it| it.point.components().count())?;
-
-        // Of two mounts of one share, either may fail alone.
-        let holds_state = |mount: &Mount| state_dir.starts_with(&mount.point);
-        let is_with_state = if outermost.is_share() {
-            holds_state(outermost)
-        } else {
-            related.any(holds_state)
-        };
-        (!is_with_state).then(|| OwnMount::new(outermost))
-    }
+    // Of two mounts of one share, either may fail alone.
+    let holds_state = |mount: &Mount| state_dir.starts_with(&mount.point);
+    let is_with_state = if outermost.is_share() {
+        holds_state(outermost)
+    } else {
+        related.any(holds_state)
+    };
+    (!is_with_state).then(|| OwnMount::new(outermost))
 }
 
 /// Decides where a directory is, given its record.
@@ -265,7 +221,7 @@ fn locate(seen: &Observation, record: Option<&Record>, state_dir: &Path) -> Loca
         !holder.is_some_and(|holder| recorded.describes(holder))
             && !state_dir.starts_with(&recorded.mount_point)
     });
-    match (seen.own_mount(state_dir), missed) {
+    match (own_mount(seen, state_dir), missed) {
         (None, None) => Location::WithState {
             is_share: holder.is_some_and(Mount::is_share),
         },
@@ -278,6 +234,7 @@ fn locate(seen: &Observation, record: Option<&Record>, state_dir: &Path) -> Loca
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::external::mount_table;
 
     const ROOT: &str = "1 1 8:0 / / rw - ext4 /dev/vda rw";
     const VAR: &str = "2 1 8:1 / /var rw - ext4 /dev/vdb rw";

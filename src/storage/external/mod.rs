@@ -12,6 +12,7 @@ pub(crate) mod file;
 pub mod helper;
 pub(crate) mod mount_table;
 pub(crate) mod network;
+pub(crate) mod observation;
 pub(crate) mod share;
 pub mod text;
 pub mod workers;
