@@ -4,10 +4,33 @@ use std::fs;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-/// The types of shares. That of FUSE may have a suffix, as in `fuse.sshfs`.
-const SHARE_TYPES: [&str; 9] = [
-    "9p", "ceph", "cifs", "fuse", "fuseblk", "nfs", "nfs4", "smb3", "virtiofs",
+/// The file systems that are never local, without the prefix of FUSE. Those that may be local, such
+/// as virtiofs and mergerfs, do not belong here: a database on them would move without its data.
+const NETWORK_TYPES: &[&str] = &[
+    "ceph",
+    "ceph-fuse",
+    "cifs",
+    "gfs2",
+    "glusterfs",
+    "juicefs",
+    "lustre",
+    "mfs",
+    "moosefs",
+    "nfs",
+    "nfs4",
+    "ocfs2",
+    "rclone",
+    "s3fs",
+    "seaweedfs",
+    "smb3",
+    "sshfs",
 ];
+
+/// The other file systems that a process or a hypervisor serves, so that a call to them may hang.
+const SERVED_TYPES: &[&str] = &["9p", "fuse", "fuseblk", "virtiofs"];
+
+/// The prefix of a FUSE file system that states its kind, as in `fuse.sshfs`.
+const FUSE_PREFIX: &str = "fuse.";
 
 /// A mounted file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,9 +49,17 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
-    /// Returns whether the file system depends on a server or a FUSE process.
+    /// Returns whether the file system is never local, so that other hosts can mount it too.
+    pub(super) fn is_network(&self) -> bool {
+        let kind = self.fs_type.strip_prefix(FUSE_PREFIX);
+        NETWORK_TYPES.contains(&kind.unwrap_or(&self.fs_type))
+    }
+
+    /// Returns whether the file system depends on other hosts, a hypervisor or a FUSE process.
     pub(crate) fn is_share(&self) -> bool {
-        SHARE_TYPES.contains(&self.fs_type.as_str()) || self.fs_type.starts_with("fuse.")
+        self.is_network()
+            || SERVED_TYPES.contains(&self.fs_type.as_str())
+            || self.fs_type.starts_with(FUSE_PREFIX)
     }
 
     /// Returns whether this only marks the place at which an automounter will mount something. The
@@ -70,8 +101,17 @@ fn parse_line(line: &str) -> Option<Mount> {
     let device = fields.nth(1)?.to_owned();
     let root = unescape(fields.next()?);
     let point = unescape(fields.next()?);
-    // A dash ends the optional fields, and the type follows.
-    let fs_type = fields.skip_while(|field| *field != "-").nth(1)?.to_owned();
+
+    // A dash ends the optional fields, and the type follows. Some FUSE programs state their kind in
+    // the source instead, as in `mfs#master:9421`.
+    let mut fields = fields.skip_while(|field| *field != "-").skip(1);
+    let fs_type = fields.next()?;
+    let source = fields.next().unwrap_or_default().replace(r"\043", "#");
+    let fs_type = match (fs_type, source.split_once('#')) {
+        ("fuse", Some((kind, _))) => format!("{FUSE_PREFIX}{kind}"),
+        _ => fs_type.to_owned(),
+    };
+
     Some(Mount {
         id,
         device,

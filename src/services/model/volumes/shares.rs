@@ -29,7 +29,7 @@ const SERVICES_PER_TRANSACTION: usize = 16;
 /// A function that returns those of the paths which this host has on network storage. It blocks.
 pub type Probe = fn(Vec<String>) -> Vec<String>;
 
-/// The probe that reads this host's mount table.
+/// The probe that reads this host's mount table, and waits briefly for an idle automounter.
 pub const THIS_HOST: Probe = network::select_paths;
 
 /// Returns the directories of a spec that this host has on network storage.
