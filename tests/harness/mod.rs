@@ -26,6 +26,7 @@ pub mod process;
 pub mod recipe;
 pub mod registers;
 pub mod registry;
+pub mod remains;
 #[path = "../../src/testutil/scale.rs"]
 mod scale;
 pub mod swarmd;

@@ -28,6 +28,7 @@ pub(crate) const DEK_BYTES: usize = 32;
 const CURRENT_HEADER: &str = "raft-dek";
 const PENDING_HEADER: &str = "raft-dek-pending";
 const NEEDS_ROTATION_HEADER: &str = "raft-dek-needs-rotation";
+const ERASED_HEADER: &str = "raft-dek-erased";
 
 /// An error reading or writing the DEK headers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,6 +81,8 @@ pub struct DekHeaders {
     pub pending: Option<Dek>,
     /// Whether a rotation has been requested that has not begun yet.
     pub needs_rotation: bool,
+    /// Identifies the latest erasure that was carried out: these keys open nothing that it covers.
+    pub erased: Option<String>,
 }
 
 impl DekHeaders {
@@ -94,6 +97,7 @@ impl DekHeaders {
             current: key(CURRENT_HEADER).transpose()?,
             pending: key(PENDING_HEADER).transpose()?,
             needs_rotation: find(NEEDS_ROTATION_HEADER).is_some(),
+            erased: find(ERASED_HEADER).map(|(_, value)| value.clone()),
         };
 
         if deks.pending.is_some() && deks.current.is_none() {
@@ -117,6 +121,9 @@ impl DekHeaders {
 
         if self.needs_rotation {
             headers.push((NEEDS_ROTATION_HEADER.to_owned(), "true".to_owned()));
+        }
+        if let Some(erased) = &self.erased {
+            headers.push((ERASED_HEADER.to_owned(), erased.clone()));
         }
         Ok(headers)
     }
@@ -284,6 +291,7 @@ mod tests {
             current: Some(Dek::generate().unwrap()),
             pending: Some(Dek::generate().unwrap()),
             needs_rotation: true,
+            erased: None,
         }
     }
 

@@ -413,6 +413,23 @@ impl KeyFile {
         })
     }
 
+    /// Durably notes that the DEK opens deleted values, and marks it for rotation.
+    pub(crate) fn begin_erasure(&self) -> Result<(), KeyFileError> {
+        self.update_deks(|deks| {
+            deks.erased = None;
+            deks.needs_rotation = true;
+            Ok(())
+        })
+    }
+
+    /// Durably notes that the erasure with this `mark` has been carried out.
+    pub(crate) fn finish_erasure(&self, mark: String) -> Result<(), KeyFileError> {
+        self.update_deks(|deks| {
+            deks.erased = Some(mark);
+            Ok(())
+        })
+    }
+
     /// Sets the DEK for the first write of a new file.
     pub(crate) fn set_initial_dek(&self, dek: Dek) {
         self.state.lock().deks.current.get_or_insert(dek);
@@ -1029,7 +1046,7 @@ mod tests {
         DekHeaders {
             current: Some(dek(current)),
             pending: pending.map(dek),
-            needs_rotation: false,
+            ..DekHeaders::default()
         }
     }
 

@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{BackupOptions, BackupParts, layout};
+use super::{BackupOptions, BackupParts, POLL_INTERVAL, layout};
 use crate::api::admin::RestorePhase;
 use crate::identity::UnlockKey;
 use crate::identity::pki::cert::sha256;
 use crate::raft::Handle;
+use crate::services::model::history::erasure;
 use crate::services::model::restore;
 use crate::storage::Store;
 use crate::storage::backup::{BackupError, Digests};
@@ -58,6 +60,25 @@ impl Context {
         };
         let phase = live.store.view(restore::phase);
         phase.is_ok_and(|phase| phase != RestorePhase::Running)
+    }
+
+    /// Waits while this manager has yet to erase a purged value, but not so long that a stuck
+    /// erasure would leave it without backups.
+    pub(super) async fn await_erasure(&self) {
+        let is_pending = |live: Arc<Live>| {
+            let keys = self.parts.security.key_file().deks();
+            live.store
+                .view(|view| erasure::status(view, &keys).is_pending())
+        };
+
+        let deadline = Instant::now() + erasure::WAIT_MAX;
+        while self.live().is_ok_and(is_pending) {
+            if Instant::now() >= deadline {
+                tracing::warn!("backup may hold a purged value, because its erasure is pending");
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Returns whether this manager's state is known to differ from that of the majority.

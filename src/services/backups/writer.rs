@@ -172,6 +172,7 @@ impl Writer {
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<(Backup, Option<Ticket>), BackupFailure> {
+        self.context.await_erasure().await;
         let mut throttle = IoThrottle::new(self.context.live()?.store.clone());
 
         // Dropping this future cancels the worker.

@@ -4,43 +4,35 @@
 //! rotation is due if that file has a request flag, or a pending key left by an interrupted run. A
 //! dedicated thread checks the file periodically and when woken, and retries failures.
 //!
-//! After the root CA key was re-encrypted or the history was purged, earlier log entries and
-//! database files still hold what was replaced. On [`request_erasure`], the thread of every manager
-//! drops those entries and then rotates, so that no copy that remains in a file can be decrypted.
+//! The same thread carries out each [`erasure`]. It drops the applied log entries and then rotates,
+//! so that no copy that remains in a file can be decrypted. Only then does it note the erasure in
+//! the key file, so a crash at any step repeats it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::admin::RootKeyReencryption;
+use crate::api::admin::Erasure;
 use crate::identity::KeyFile;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::raft::Handle;
 use crate::runtime::TaskSet;
+use crate::services::model::history::erasure::{self, Duty};
 use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress};
-use crate::storage::{Query, Source as _, Store, StoreError, Table, Tx};
+use crate::storage::{Interest, RecordTable, RecvError, Store};
 
 /// Interval between checks, and between retries of a failed rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks while a purged service still has tasks.
+const TASKS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(45);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Makes every manager erase what earlier transactions have replaced or deleted. A manager that is
-/// away does so when it returns. The record is named for its first use, and version 0.9 follows it.
-pub(crate) fn request_erasure(tx: &mut Tx) -> Result<(), StoreError> {
-    tx.put_record(&RootKeyReencryption {}, ())?;
-    Ok(())
-}
-
-/// Returns the last log index before the latest [`request_erasure`], if there was one.
-pub(super) fn erasure_index(store: &Store) -> Option<u64> {
-    let records = store.view(|view| view.find_records(Query::<RootKeyReencryption>::all()));
-    Some(records.ok()?.pop()?.version)
-}
 
 /// A handle to the DEK rotation thread. Cheap to clone.
 #[derive(Clone)]
@@ -53,6 +45,8 @@ pub(crate) struct DekRotator {
 struct Shared {
     keys: Arc<KeyFile>,
     progress: watch::Sender<RotationProgress>,
+    /// The error of the latest attempt to rotate or erase.
+    error: Mutex<Option<RotationError>>,
     stop: CancellationToken,
 }
 
@@ -70,8 +64,10 @@ impl DekRotator {
         let shared = Arc::new(Shared {
             keys,
             progress: watch::Sender::default(),
+            error: Mutex::default(),
             stop: tasks.stop_token(),
         });
+        let watched = store.clone();
 
         let thread_state = shared.clone();
         let spawned = thread::Builder::new()
@@ -83,9 +79,11 @@ impl DekRotator {
         let thread = spawned.ok().map(|handle| handle.thread().clone());
         let rotator = DekRotator { shared, thread };
 
-        // A parked thread does not see the stop token, so wake it at shutdown.
+        // A parked thread does not see the stop token, so wake it at shutdown too.
         let waker = rotator.clone();
         tasks.spawn("data key rotation", |stop| async move {
+            stop.run_until_cancelled(waker.wake_for_erasures(watched))
+                .await;
             stop.cancelled().await;
             waker.wake();
         });
@@ -106,6 +104,30 @@ impl DekRotator {
         }
     }
 
+    /// Wakes the thread for each request to erase, until the store is closed.
+    async fn wake_for_erasures(&self, store: Store) {
+        loop {
+            // A snapshot ends the subscription, and may have brought a request too.
+            let mut requests = store.watch(&[Interest::Records(RecordTable::RootKey)]);
+            self.wake();
+            if let Err(RecvError::Closed) = requests.recv().await {
+                return;
+            }
+        }
+    }
+
+    /// Returns this manager's progress with the erasure that `store` calls for.
+    pub(crate) fn erasure(&self, store: &Store) -> Erasure {
+        let keys = self.shared.keys.deks();
+        let mut status = store.view(|view| erasure::status(view, &keys));
+        if !status.is_done
+            && let Some(error) = &*self.shared.error.lock()
+        {
+            status.error = error.to_string();
+        }
+        status
+    }
+
     /// Subscribes to the progress of the current or last rotation.
     pub(crate) fn progress(&self) -> watch::Receiver<RotationProgress> {
         self.shared.progress.subscribe()
@@ -114,35 +136,12 @@ impl DekRotator {
 
 impl Shared {
     fn run(&self, store: &Store, raft: &Handle) {
-        let had_state = store.len(Table::Cluster) > 0;
-        let mut known_index = erasure_index(store);
         while !self.stop.is_cancelled() {
-            // A manager that learns of an erasure from a snapshot has no entries to drop, but its
-            // log files still hold them.
-            let index = erasure_index(store);
-            let has_old_files = had_state && index > known_index;
-            if has_old_files || index.is_some_and(|it| (1..=it).contains(&raft.status().first)) {
-                // Persist the rotation request before dropping those entries. After a crash, they
-                // would be the only other sign that a rotation is needed.
-                match self.keys.request_rotation() {
-                    Ok(()) => {
-                        known_index = index;
-                        raft.drop_applied_entries();
-                    }
-                    Err(error) => tracing::error!(%error, "cannot request data key rotation"),
-                }
-                thread::park_timeout(COMPACTION_POLL_INTERVAL);
-                continue;
-            }
-
-            if !self.keys.deks().rotation_due() {
-                thread::park_timeout(POLL_INTERVAL);
-                continue;
-            }
-
-            match self.rotate(store, raft) {
-                Ok(()) => {}
-                Err(RotationError::Interrupted) if self.stop.is_cancelled() => {
+            let result = self.step(store, raft);
+            *self.error.lock() = result.as_ref().err().cloned();
+            match result {
+                Ok(pause) => thread::park_timeout(pause),
+                Err(_) if self.stop.is_cancelled() => {
                     tracing::info!("data key rotation interrupted; will resume at next start");
                 }
                 Err(error) => {
@@ -151,6 +150,65 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Erases or rotates if that is due. Returns the time until the next check.
+    fn step(&self, store: &Store, raft: &Handle) -> Result<Duration, RotationError> {
+        // An unreadable request must not block other rotations. The status reports it.
+        let duty = store.view(Duty::read).ok().flatten();
+        let keys = self.keys.deks();
+
+        // A manager that joins again keeps its key, and may be sent entries that it once erased.
+        let has_old_entries = |duty: &Duty| (1..=duty.version).contains(&raft.status().first);
+        match duty {
+            Some(duty) if !duty.is_done(&keys) || has_old_entries(&duty) => {
+                self.erase(&duty, store, raft)?;
+            }
+            _ if keys.rotation_due() => self.rotate(store, raft)?,
+            Some(duty) if !duty.awaited_services.is_empty() => return Ok(TASKS_POLL_INTERVAL),
+            _ => return Ok(POLL_INTERVAL),
+        }
+        Ok(Duration::ZERO)
+    }
+
+    fn erase(&self, duty: &Duty, store: &Store, raft: &Handle) -> Result<(), RotationError> {
+        let key_file_error = |error: KeyFileError| RotationError::KeyFile(error.to_string());
+        let keys = self.keys.deks();
+        if keys.erased.is_some() || !keys.rotation_due() {
+            self.keys.begin_erasure().map_err(key_file_error)?;
+        }
+        self.drop_entries(duty.through_index, raft)?;
+
+        // The key of an interrupted rotation may have sealed those entries, so it must go too.
+        if keys.pending.is_some() {
+            self.rotate(store, raft)?;
+        }
+        self.rotate(store, raft)?;
+
+        self.keys
+            .finish_erasure(duty.mark())
+            .map_err(key_file_error)?;
+        tracing::info!(version = duty.version, "deleted values erased");
+        Ok(())
+    }
+
+    /// Compacts the raft log up to and including `index`, which is applied.
+    fn drop_entries(&self, index: u64, raft: &Handle) -> Result<(), RotationError> {
+        fail::fail_point!("erasure::before_compact");
+        let deadline = Instant::now() + COMPACTION_TIMEOUT;
+        while raft.status().first <= index {
+            if self.stop.is_cancelled() {
+                return Err(RotationError::Interrupted);
+            }
+            if Instant::now() >= deadline {
+                let cause = "it cannot be compacted; see `swarmctl doctor`";
+                return Err(RotationError::Log(cause.to_owned()));
+            }
+
+            raft.drop_applied_entries();
+            thread::sleep(COMPACTION_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     fn rotate(&self, store: &Store, raft: &Handle) -> Result<(), RotationError> {

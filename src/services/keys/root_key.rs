@@ -6,7 +6,7 @@
 //! undo a concurrent root change. During a root CA rotation, it re-encrypts both CA keys.
 //!
 //! Earlier log entries and database files still hold the key as it was. The transaction therefore
-//! leaves a record, from which each manager learns to erase them ([`request_erasure`]).
+//! leaves a record, from which each manager learns to erase them ([`erasure::request`]).
 //!
 //! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
 //! while an Engine is a manager. Engines are recognized by their node description.
@@ -17,7 +17,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::{Request, Response, Status};
 
-use super::dek_rotation::request_erasure;
 use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::root_key_server::{RootKey, RootKeyServer};
 use crate::api::admin::{
@@ -30,7 +29,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::find_engine_manager;
 use crate::services::model::cluster::update_keeping_spec;
-use crate::services::model::history::{self, ClusterEvent};
+use crate::services::model::history::{self, ClusterEvent, erasure};
 use crate::services::server::store_status;
 use crate::storage::{By, Store, StoreError, StoreObject as _, Tx};
 
@@ -287,7 +286,7 @@ fn reencrypt_keys(
 
     // The record tells every manager to erase the key's previous form from its log and database.
     update_keeping_spec(tx, cluster)?;
-    request_erasure(tx)?;
+    erasure::request(tx)?;
     Ok(true)
 }
 
@@ -315,7 +314,6 @@ mod tests {
     use crate::api::roles::Role;
     use crate::api::types::{EngineDescription, NodeDescription, RootRotation};
     use crate::identity::testutil::{TestCluster, TestNode};
-    use crate::services::keys::dek_rotation::erasure_index;
     use crate::storage::testutil::TestStore;
 
     struct Fixture {
@@ -440,12 +438,18 @@ mod tests {
                 .get_or_insert_default();
             config.signing_ca_key.clone_from(&key);
             fixture.store.update(|tx| tx.update(cluster)).await.unwrap();
-            let erased_before = erasure_index(&store);
+            let requested = || {
+                store
+                    .view(erasure::Duty::read)
+                    .unwrap()
+                    .map(|it| it.version)
+            };
+            let requested_before = requested();
 
             assert!(service.protect().await.unwrap());
             let encoded = read().encode_to_vec();
             assert!(!encoded.windows(key.len()).any(|bytes| bytes == key));
-            assert!(erasure_index(&store) > erased_before);
+            assert!(requested() > requested_before);
             assert!(!service.protect().await.unwrap());
         }
     }

@@ -78,6 +78,10 @@ pub(super) enum Kind {
     /// kind.
     #[strum(serialize = "manager_unhealthy")]
     RootKeyUnusable,
+    /// Warning. A minute after a [purge](../history.md#erase-a-leaked-value), a manager has not erased
+    /// the value, or a removed service still has tasks with it. New backups may hold the value.
+    #[strum(serialize = "manager_unhealthy")]
+    ErasurePending,
     /// Warning. A manager cannot bind `listen-metrics` or `listen-ui`, and keeps trying.
     #[strum(serialize = "manager_unhealthy")]
     MonitoringPortTaken,
@@ -273,6 +277,7 @@ mod tests {
             Kind::ManagerUnreachable | Kind::EngineDown => Run(HOSTS, "stopped_units"),
             Kind::ManagerStarting => NoCommand("it ends by itself"),
             Kind::DiskFull | Kind::LowDisk => NoCommand("the operator chooses what to delete"),
+            Kind::ErasurePending => NoCommand("it ends by itself once its cause is removed"),
             Kind::StorageFault => NoCommand("it may pass, or the disk needs repair"),
             Kind::Untrusted => NoCommand("the operator must find the side that is outdated"),
             Kind::DemotionDeferred => NoCommand("it ends when the other managers have recovered"),

@@ -42,8 +42,8 @@ use super::plugins::Plugins;
 use crate::api::admin::monitoring_client::MonitoringClient;
 use crate::api::admin::monitoring_server::{Monitoring, MonitoringServer};
 use crate::api::admin::{
-    DescribeRequest, DiagnoseRequest, DiagnoseResponse, HostFacts, ManagerFacts, NetworkUsage,
-    NotifyTestRequest, NotifyTestResponse, StatusResponse, Validity,
+    DescribeRequest, DiagnoseRequest, DiagnoseResponse, HostFacts, ManagerErasure, ManagerFacts,
+    NetworkUsage, NotifyTestRequest, NotifyTestResponse, StatusResponse, Validity,
 };
 use crate::api::types::Network;
 use crate::api::{network, time};
@@ -431,8 +431,16 @@ impl Monitoring for Collector {
             // A Docker Engine has no such service.
             .filter(|member| !member.engine)
             .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());
+        let erasures = facts.raft_status().members.iter().map(|member| {
+            let manager = facts.manager(&member.node_id);
+            ManagerErasure {
+                name: member.name.clone(),
+                erasure: manager.and_then(|manager| manager.status.erasure.clone()),
+            }
+        });
         Ok(Response::new(DiagnoseResponse {
             metrics,
+            erasures: erasures.collect(),
             findings: checks::diagnose(&facts),
             unchecked_managers: unchecked.map(|member| member.name.clone()).collect(),
         }))

@@ -135,6 +135,26 @@ fn slow_disk_of_another_manager_is_named() {
 }
 
 #[test]
+fn erasure_is_reported_once_it_has_been_pending_for_a_minute() {
+    let found = |age: i64, uptime_seconds: u64, is_done: bool, awaited: &[&str]| {
+        findings(|facts| {
+            facts.local.status.uptime_seconds = uptime_seconds;
+            facts.local.status.erasure = Some(crate::api::admin::Erasure {
+                requested_unix_seconds: facts.local.now - age,
+                is_done,
+                awaited_services: awaited.iter().map(|name| name.to_string()).collect(),
+                ..Default::default()
+            });
+        })
+    };
+    assert_eq!(found(60, 600, false, &[]), "warning manager_unhealthy");
+    assert_eq!(found(60, 600, true, &["web"]), "warning manager_unhealthy");
+    assert_eq!(found(60, 600, true, &[]), "");
+    assert_eq!(found(59, 600, false, &["web"]), "");
+    assert_eq!(found(DAY, 59, false, &[]), "");
+}
+
+#[test]
 fn frequent_elections_are_reported_with_the_slowest_fsyncs() {
     assert_eq!(
         findings(|facts| facts.local.status.recent_elections = 4),

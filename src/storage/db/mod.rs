@@ -147,7 +147,7 @@ pub struct TableFile {
     pub family: ColumnFamily,
     pub path: PathBuf,
     pub bytes: u64,
-    /// Whether it records a deletion. This or another file may then still hold the deleted value.
+    /// Whether it may record a deletion. This or another file may then hold the deleted value.
     pub has_deletions: bool,
 }
 
@@ -736,7 +736,8 @@ impl Db {
                 family: ColumnFamily::ALL.into_iter().find(has_name)?,
                 path: self.path.join(file.name.trim_start_matches('/')),
                 bytes: file.size as u64,
-                has_deletions: file.num_deletions > 0,
+                // RocksDB reads the counts of only 20 files at a time, and gives 0 for the others.
+                has_deletions: file.num_deletions > 0 || file.num_entries == 0,
             })
         });
         Ok(files.collect())

@@ -705,3 +705,30 @@ fn only_a_repaired_database_opens_without_its_applied_index() {
     let error = Db::open_repaired(&path, &ring()).unwrap_err();
     assert_eq!(error.kind(), FailureKind::Inaccessible);
 }
+
+#[test]
+fn deletions_are_reported_for_more_files_than_rocksdb_counts() {
+    const FILES: u8 = 30;
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db");
+    let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
+    let manual = [
+        ("disable_auto_compactions", "true"),
+        ("level0_stop_writes_trigger", "99"),
+    ];
+    db.db
+        .set_options_cf(db.family(ColumnFamily::Obj), &manual)
+        .unwrap();
+    for key in 0..FILES {
+        let mut changes = db.changes();
+        changes.delete(ColumnFamily::Obj, &[key]);
+        changes.commit().unwrap();
+        db.flush().unwrap();
+    }
+    drop(db);
+
+    let db = Db::open_read_only(&path, &ring(), &DbOptions::default()).unwrap();
+    let mut files = db.table_files().unwrap();
+    files.retain(|file| file.family == ColumnFamily::Obj && file.has_deletions);
+    assert_eq!(files.len(), usize::from(FILES));
+}

@@ -685,8 +685,8 @@ mod slow {
             node.ctl(&["config", "rm", "c0"]);
             let restore = node.ctl_output(&["history", "restore", "c0"]);
             assert_contains(&output_text(&restore), "its value is not kept");
-            // The size limit of the history may have dropped the older ones.
-            node.ctl(&["history", "purge", names.last().unwrap()]);
+            // Its erasure waits for space, so the command does not return yet.
+            crate::security::purge::interrupt_purge(&node, names.last().unwrap());
             node.ctl(&Vec::from_iter(remedy.split(' ').skip(1)));
             wait_for("space is freed", 3 * TIMEOUT, || {
                 let dir = node.state_dir();

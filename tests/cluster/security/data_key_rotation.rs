@@ -16,6 +16,7 @@ fn key_headers(node: &Swarmd) -> Vec<String> {
     let path: PathBuf = node.state_dir().join("certificates/swarm-node.key");
     let text = std::fs::read_to_string(path).expect("read the node key");
     let lines = text.lines().filter(|line| line.starts_with("raft-dek"));
+    let lines = lines.filter(|line| !line.starts_with("raft-dek-erased"));
     lines.map(str::to_owned).collect()
 }
 

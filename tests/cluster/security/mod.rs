@@ -6,6 +6,7 @@ pub mod data_key_rotation;
 pub mod expired;
 pub mod flood;
 mod kek;
+pub mod purge;
 pub mod random_credential_rotations;
 pub mod rejections;
 mod remains;

@@ -26,9 +26,7 @@ use crate::api::time;
 use crate::services::leader::reconcile::read;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::history::row::{HORIZON_ID, Part, Row, Verb};
-use crate::services::model::history::{
-    Settings, hash_in, id_prefix, is_confidential, stack_horizon_id,
-};
+use crate::services::model::history::{Settings, hash_in, is_confidential, stack_horizon_id};
 use crate::storage::{Query, ReadTx, RecordTable, Source as _, Store, StoreError, Subject, Tx};
 use budget::{Content, Cutoffs, Usage};
 
@@ -539,52 +537,15 @@ fn drop_spec(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Deletes the rows that `queries` select, last to first, and returns their number. `note` runs in
-/// the transaction of the first deletion, so no row is deleted unless what `note` writes commits.
-async fn erase_rows(
-    store: &Store,
-    queries: Vec<Query<HistoryRecord>>,
-    note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
-) -> Result<usize, StoreError> {
-    let ids: Vec<Vec<String>> = read(store, move |view| {
-        queries
-            .into_iter()
-            .map(|query| view.record_ids(query))
-            .collect()
-    })
-    .await?;
-    let ids = ids.concat();
+/// Deletes the whole history, last row to first, and returns the number of its rows.
+pub(crate) async fn erase_all(store: &Store) -> Result<usize, StoreError> {
+    let ids = read(store, |view| view.record_ids(Query::<HistoryRecord>::all())).await?;
 
     let mut batch = store.batch();
-    let mut note = Some(note);
     for id in ids.iter().rev() {
-        batch
-            .update(|tx| {
-                if let Some(note) = note.take() {
-                    note(tx)?;
-                }
-                tx.delete_record::<HistoryRecord>(id)
-            })
-            .await?;
+        let delete = |tx: &mut Tx| tx.delete_record::<HistoryRecord>(id);
+        batch.update(delete).await?;
     }
     batch.commit().await?;
     Ok(ids.len())
-}
-
-/// Deletes an object's retained data and then its records, and returns the number of both. `note`
-/// runs in the first transaction.
-pub(crate) async fn erase(
-    store: &Store,
-    kind: &str,
-    name: &str,
-    note: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send,
-) -> Result<usize, StoreError> {
-    let prefix = |part| store.view(|view| id_prefix(view, part, kind, name));
-    let prefixes = [prefix(Part::Changes)?, prefix(Part::Data)?];
-    erase_rows(store, prefixes.map(Query::history).into(), note).await
-}
-
-/// Deletes the whole history, and returns the number of its rows.
-pub(crate) async fn erase_all(store: &Store) -> Result<usize, StoreError> {
-    erase_rows(store, vec![Query::all()], |_| Ok(())).await
 }

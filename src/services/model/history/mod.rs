@@ -17,6 +17,7 @@
 //! The data of a secret or config never changes. It is therefore copied only when the object is
 //! deleted, into a row that can expire before the records do.
 
+pub mod erasure;
 pub mod query;
 mod record;
 pub(crate) mod row;

@@ -87,16 +87,26 @@ fn without_object(record: HistoryRecord) -> HistoryRecord {
 }
 
 /// Splits `NAME` or `KIND/NAME` into the possible kinds and the name.
-fn parse(object: &str) -> (Vec<&str>, &str) {
+pub(crate) fn parse(object: &str) -> (Vec<&str>, &str) {
     match object.split_once('/') {
         Some((kind, name)) if KINDS.contains(&kind) => (vec![kind], name),
         _ => (KINDS.to_vec(), object),
     }
 }
 
-/// Returns the records of one object, newest first. Fails if there are none, or if `object` could
-/// be of several kinds.
+/// Like [`find`], but fails if the object has no records.
 pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>, QueryError> {
+    let records = find(view, object)?;
+    if records.is_empty() {
+        return Err(Unanswerable(format!(
+            "no object {object} has a history; see `swarmctl history`, or use --stack for a stack"
+        )));
+    }
+    Ok(records)
+}
+
+/// Returns the records of one object, newest first. Fails if `object` could be of several kinds.
+pub(crate) fn find(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>, QueryError> {
     let (kinds, name) = parse(object);
     let mut matches = BTreeMap::new();
     for kind in kinds {
@@ -110,9 +120,7 @@ pub(crate) fn resolve(view: &ReadTx, object: &str) -> Result<Vec<HistoryRecord>,
         let names = matches.into_keys().collect::<Vec<_>>().join(" or ");
         return Err(Unanswerable(format!("{name} is ambiguous; use {names}")));
     }
-    matches.into_values().next().ok_or(Unanswerable(format!(
-        "no object {object} has a history; see `swarmctl history`, or use --stack for a stack"
-    )))
+    Ok(matches.into_values().next().unwrap_or_default())
 }
 
 /// Returns whether a change was made at or before `point`.

@@ -237,6 +237,16 @@ pub enum ManagerRemedy {
                      root CA there"
     )]
     ReplaceRootKey,
+    #[strum(
+        to_string = "remove that cause; once this finding has ended, run `swarmctl backup create` \
+                     and delete the earlier backups"
+    )]
+    AwaitErasure,
+    #[strum(
+        to_string = "start their nodes, or remove those that are lost for good; once this finding \
+                     has ended, run `swarmctl backup create` and delete the earlier backups"
+    )]
+    AwaitPurgedTasks,
     #[strum(to_string = "finish the migration with `swarmctl migrate`")]
     FinishMigration,
     #[strum(to_string = "fix the others, then run `swarmctl doctor` again")]

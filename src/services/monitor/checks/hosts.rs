@@ -3,6 +3,7 @@
 use super::{CLUSTER, Checks, DAY, critical_if, format_duration};
 use crate::api::admin::{StatusResponse, Validity};
 use crate::api::findings::Severity::{self, Critical, Note, Warning};
+use crate::services::model::history::erasure;
 use crate::services::model::remedy::{ManagerRemedy, Remedy};
 use crate::services::monitor::facts::Manager;
 use crate::services::monitor::kinds::Kind;
@@ -174,6 +175,41 @@ pub(super) fn check_root_key(checks: &mut Checks<'_>, manager: &Manager) {
     );
     let fix = [ManagerRemedy::ReplaceRootKey];
     checks.add(Kind::RootKeyUnusable, Critical, name, message, fix);
+}
+
+pub(super) fn check_erasure(checks: &mut Checks<'_>, manager: &Manager) {
+    let status = &manager.status;
+    let Some(erasure) = &status.erasure else {
+        return;
+    };
+    // A manager that was away has had no time yet.
+    let age = manager.now.saturating_sub(erasure.requested_unix_seconds);
+    if (age.max(0) as u64).min(status.uptime_seconds) < erasure::WAIT_MAX.as_secs() {
+        return;
+    }
+
+    let facts = checks.facts;
+    if !erasure.is_done {
+        let name = facts.node_name(&status.node_id);
+        let message = format!(
+            "manager {name} has not erased a purged or replaced secret, so its disk and its backups \
+             may still hold it: {}",
+            erasure.cause()
+        );
+        let fix = [ManagerRemedy::AwaitErasure];
+        checks.add(Kind::ErasurePending, Warning, name, message, fix);
+    }
+
+    // All managers wait for the same tasks, so one finding is enough.
+    if !erasure.awaited_services.is_empty() && status.node_id == facts.local.status.node_id {
+        let message = format!(
+            "the tasks of the purged service {} have not stopped, so all managers and their backups \
+             still hold its spec",
+            erasure.awaited_services.join(", ")
+        );
+        let fix = [ManagerRemedy::AwaitPurgedTasks];
+        checks.add(Kind::ErasurePending, Warning, CLUSTER, message, fix);
+    }
 }
 
 pub(super) fn check_certificates(checks: &mut Checks<'_>) {

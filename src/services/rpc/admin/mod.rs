@@ -91,6 +91,7 @@ impl AdminService {
                 .collect(),
             leaderless_seconds: self.leader_lookup.leaderless_for().as_secs(),
             data_key_rotation: Some(data_key_rotation(&self.dek_rotator.progress().borrow())),
+            erasure: Some(self.dek_rotator.erasure(&self.store)),
             backups: Some(backup_schedule(&self.backups)),
             root_key: Some(self.root_key.state()),
             consistency: self.consistency.report(),

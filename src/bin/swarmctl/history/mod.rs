@@ -1,5 +1,7 @@
 //! `swarmctl history`: who changed what, and undo.
 
+mod purge;
+
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
@@ -94,18 +96,7 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
             render_diff(response.get_ref(), |_, _| {})?
         }
         Some(Command::Restore(args)) => return restore(client, format, args).await,
-        Some(Command::Purge { object }) => {
-            let response = client.purge_history(PurgeHistoryRequest { object }).await?;
-            if response.get_ref().still_exists {
-                note!(
-                    "Warning: the object still exists, with its current spec and data. To erase \
-                     those, remove or change it and purge it again."
-                );
-            }
-            let count = response.into_inner().erased_records;
-            let text = format!("Erased {count} records. Backups keep theirs.\n");
-            (text, serde_json::json!({ "erasedRecords": count }))
-        }
+        Some(Command::Purge { object }) => return purge::run(context, client, object).await,
     };
 
     match format {
