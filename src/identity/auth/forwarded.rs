@@ -43,11 +43,12 @@ pub(crate) struct Forwarded {
     pub remote_addr: Option<SocketAddr>,
 }
 
-/// Parses the forwarding metadata. Returns `None` if the request is not marked as forwarded.
+/// Parses the forwarding metadata. Returns `None` if the request is not marked as forwarded. A
+/// malformed mark gives an anonymous caller, so that the call never gets the forwarder's rights.
 pub(crate) fn read(headers: &HeaderMap) -> Option<Forwarded> {
     let mut markers = headers.get_all(IS_FORWARDED).iter();
     if markers.next()?.as_bytes() != b"true" || markers.next().is_some() {
-        return None;
+        return Some(Forwarded::default());
     }
 
     let text = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
@@ -80,21 +81,27 @@ pub(crate) fn is_second_redirect(status: &Status) -> bool {
 
 /// Sets the forwarding metadata from `connection`.
 ///
-/// Fails if another manager has already forwarded the request. Forwarding metadata from any other
-/// client is forged and is overwritten.
+/// Fails if another manager has already forwarded the request, since overwriting its metadata would
+/// turn a worker's call into that manager's own. Any one key shows that, because some Docker Engines
+/// send no `redirect`. Forwarding metadata from any other client is forged and is overwritten.
 pub(crate) fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Result<(), Status> {
-    let subject = connection.subject.as_deref();
-    let from_manager = subject.is_some_and(|subject| subject.role == Some(Role::Manager));
-    if from_manager && headers.contains_key(REDIRECT) {
-        let hops = values(headers, REDIRECT).join(" ");
-        let message = format!("{REDIRECT_ERROR_PREFIX} {hops}");
-        return Err(Status::resource_exhausted(message));
-    }
     let Some(address) = connection.remote_addr else {
         return Err(Status::invalid_argument(
             "remote addr is not found in context",
         ));
     };
+
+    let subject = connection.subject.as_deref();
+    let is_manager = |unit: &String| unit == Role::Manager.organizational_unit();
+    let from_manager = subject.is_some_and(|subject| subject.units.iter().any(is_manager));
+    if from_manager && HEADERS.iter().any(|key| headers.contains_key(key)) {
+        let mut hops = values(headers, REDIRECT);
+        if hops.is_empty() {
+            hops.push(address.to_string());
+        }
+        let message = format!("{REDIRECT_ERROR_PREFIX} {}", hops.join(" "));
+        return Err(Status::resource_exhausted(message));
+    }
 
     strip_metadata(headers);
     let value = |text: &str| {
@@ -184,13 +191,22 @@ mod tests {
     }
 
     #[test]
-    fn marker_must_be_exactly_one_true() {
+    fn any_forwarding_key_from_a_manager_prevents_a_second_hop() {
+        for (key, value) in &forged_headers() {
+            let mut headers = HeaderMap::from_iter([(key.clone(), value.clone())]);
+            let error = set_origin(&mut headers, &connection(Some(Role::Manager))).unwrap_err();
+            assert!(is_second_redirect(&error), "{key}");
+        }
+    }
+
+    #[test]
+    fn malformed_marker_makes_the_caller_anonymous() {
         assert_eq!(read(&HeaderMap::new()), None);
         let mut headers = forged_headers();
         headers.append(IS_FORWARDED, HeaderValue::from_static("true"));
-        assert_eq!(read(&headers), None);
+        assert_eq!(read(&headers), Some(Forwarded::default()));
         headers.insert(IS_FORWARDED, HeaderValue::from_static("TRUE"));
-        assert_eq!(read(&headers), None);
+        assert_eq!(read(&headers), Some(Forwarded::default()));
     }
 
     #[test]

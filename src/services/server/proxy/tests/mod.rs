@@ -460,6 +460,33 @@ async fn call_is_not_forwarded_twice() {
     assert_eq!(received.caller.node_id, "node3");
 }
 
+/// A Docker Engine names the worker for which it forwards a call, but may send no `redirect`.
+#[tokio::test]
+async fn call_that_an_engine_has_forwarded_never_becomes_its_own() {
+    let (cluster, mut leader, former_leader) = leader_and_follower().await;
+    let engine = cluster.node("engine", Role::Manager);
+    let call_through = async |manager: &Manager| {
+        let mut request = tonic::Request::new(IssueNodeCertificateRequest::default());
+        for (key, value) in [
+            ("forwarded_cert", "true"),
+            ("forwarded_cert_cn", "worker"),
+            ("forwarded_cert_org", cluster.id.as_str()),
+            ("forwarded_cert_ou", "swarm-worker"),
+        ] {
+            request.metadata_mut().insert(key, value.parse().unwrap());
+        }
+        let mut client = NodeCaClient::new(manager.dial(&engine).await);
+        client.issue_node_certificate(request).await
+    };
+
+    let refused = call_through(&former_leader).await.unwrap_err();
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    assert!(leader.received.try_recv().is_err());
+
+    call_through(&leader).await.unwrap();
+    assert_eq!(leader.next_request().await.caller.node_id, "worker");
+}
+
 // A follower forwards Control calls from its control socket, but serves them itself if they arrive
 // on its remote port.
 #[tokio::test]
