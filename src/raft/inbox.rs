@@ -86,6 +86,8 @@ pub(crate) enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
+    /// A peer has not stored a chunk of a snapshot for seconds, and the transport keeps waiting.
+    SnapshotOverdue { raft_id: u64 },
     /// Another fragment of a peer's large message has arrived.
     FragmentArrived { raft_id: u64 },
     /// This member's state differs from a majority's. The reply is sent once that is stored.

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 /// Maximum append messages in flight to a learner. The raft thread reads the entries for all of
 /// them from disk at once, so a high limit would delay writes.
 pub(crate) const LEARNER_INFLIGHT_MAX: usize = 8;
-/// A connected learner gets this many stall timeouts to install a snapshot, because it sends no
-/// reports meanwhile.
+/// A connected learner gets this many stall timeouts to store a chunk of a snapshot or to install
+/// one, because either can take dozens of syncs.
 const INSTALL_TIMEOUT_FACTOR: u32 = 10;
 
 /// Adds a learner's report to a heartbeat response, in two fields that raft leaves unused there.
@@ -40,6 +40,8 @@ pub struct CatchUp {
 struct Learner {
     progress: CatchUp,
     last_progress_at: Instant,
+    /// The last time at which the transport was waiting for the learner to store a chunk.
+    chunk_overdue_at: Option<Instant>,
     /// The index that the learner must apply to be promoted: the commit index at `target_set_at`.
     target: u64,
     target_set_at: Instant,
@@ -113,6 +115,12 @@ impl Learners {
         }
     }
 
+    pub(crate) fn record_snapshot_overdue(&mut self, raft_id: u64, now: Instant) {
+        if let Some(learner) = self.learners.get_mut(&raft_id) {
+            learner.chunk_overdue_at = Some(now);
+        }
+    }
+
     pub(crate) fn record_snapshot_delivered(&mut self, raft_id: u64) {
         if let Some(learner) = self.learners.get_mut(&raft_id) {
             learner.progress.installing = learner.progress.snapshot_bytes > 0;
@@ -134,6 +142,7 @@ impl Learners {
             let learner = self.learners.entry(raft_id).or_insert(Learner {
                 progress: CatchUp::default(),
                 last_progress_at: now,
+                chunk_overdue_at: None,
                 target: committed,
                 target_set_at: now,
             });
@@ -145,9 +154,12 @@ impl Learners {
                 learner.target_set_at = now;
             }
 
-            // A learner applies no entries while it installs a snapshot, so allow it more time.
+            // A learner reports no progress while it waits for its disk, so allow it more time.
             let mut timeout = self.stall_timeout;
-            if learner.progress.installing && is_connected(raft_id) {
+            let is_storing = learner
+                .chunk_overdue_at
+                .is_some_and(|at| at > learner.last_progress_at);
+            if (is_storing || learner.progress.installing) && is_connected(raft_id) {
                 timeout *= INSTALL_TIMEOUT_FACTOR;
             }
             if now - learner.last_progress_at >= timeout {
@@ -262,14 +274,19 @@ mod tests {
         let deliver_nothing =
             |leader: &mut Leader| leader.learners.record_snapshot_delivered(LEARNER);
 
+        let store_slowly =
+            |leader: &mut Leader| leader.learners.record_snapshot_overdue(LEARNER, leader.now);
+
         // Each event happens after 30 s. The last column is the time from then to the removal.
-        let rows: [(_, fn(&mut Leader), _, _); 8] = [
+        let rows: [(_, fn(&mut Leader), _, _); 10] = [
             ("no progress", |it| _ = it.report(0, false), true, 30),
             ("applies", |it| _ = it.report(1, false), true, 60),
             ("out of space", |it| _ = it.report(0, true), true, 60),
             ("stores a chunk", |it| it.send_snapshot(1), true, 60),
             ("stores no chunk", |it| it.send_snapshot(0), true, 30),
             ("has no snapshot", deliver_nothing, true, 30),
+            ("stores slowly", store_slowly, true, 570),
+            ("died while storing", store_slowly, false, 30),
             ("installs", install, true, 600),
             ("died while installing", install, false, 60),
         ];

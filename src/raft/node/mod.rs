@@ -781,6 +781,10 @@ impl<L: LogStore> Node<L> {
                     self.learners.record_snapshot_progress(raft_id, bytes, now);
                     self.replication.record_chunk(raft_id, bytes);
                 }
+                Request::SnapshotOverdue { raft_id } => {
+                    self.learners.record_snapshot_overdue(raft_id, now);
+                    self.replication.record_overdue_chunk(raft_id);
+                }
                 Request::SnapshotSent { raft_id, status } => {
                     if status == SnapshotStatus::Finish {
                         self.learners.record_snapshot_delivered(raft_id);

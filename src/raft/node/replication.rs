@@ -62,7 +62,7 @@ impl Follower {
         }
 
         match self.last_transfer {
-            // The transport ends a transfer that hangs, so this wait has a bound.
+            // The transport reports or ends a transfer that hangs, so this wait has a bound.
             None => self.is_transfer_running,
             Some(SnapshotStatus::Finish) => self.waited < self.install_timeout,
             // raft-rs retries forever. A retry counts once the voter has stored a chunk.
@@ -167,6 +167,15 @@ impl Replication {
             follower.waited_while_reachable = Duration::ZERO;
             follower.last_transfer = None;
             self.stalled.remove(&raft_id);
+        }
+    }
+
+    /// Records that a voter is late with a chunk. The transport waits minutes for a slow disk, which
+    /// must not delay the report of a frozen one, so the transfer counts as failed until that chunk
+    /// is stored.
+    pub(crate) fn record_overdue_chunk(&mut self, raft_id: u64) {
+        if let Some(follower) = self.followers.get_mut(&raft_id) {
+            follower.last_transfer = Some(SnapshotStatus::Failure);
         }
     }
 

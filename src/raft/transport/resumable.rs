@@ -19,6 +19,7 @@ use crate::api::admin::SnapshotChunk;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
 use crate::identity::tls::connect::connect_manager;
+use crate::raft::handle::Handle;
 use crate::raft::inbox::Request;
 use crate::runtime::blocking;
 use crate::storage::StoreError;
@@ -27,11 +28,17 @@ use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Transf
 /// A chunk is sent once it has this size. It may overshoot by one object of up to 1.5 MiB, and
 /// still fits into a gRPC message.
 const CHUNK_BYTES: usize = 1024 * 1024;
-/// The timeout for one call. It allows for a link of 1 Mbit/s, and for the final flush.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a call to a peer that raft messages do not reach. It allows for a link of
+/// 1 Mbit/s, on which the chunk holds up those messages.
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a call to a reachable peer. RocksDB syncs about 20 times when the first chunk
+/// creates the database, and a follower may take 8 s for each sync.
+const DISK_TIMEOUT: Duration = Duration::from_secs(300);
+/// The interval at which a call without a response is checked, and reported to the raft member.
+const OVERDUE_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before reconnecting.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
-/// How long the sender retries one chunk.
+/// How long the sender retries one chunk after its first failure.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the receiver checks for an abandoned transfer.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(120);
@@ -130,48 +137,44 @@ impl Sender<'_> {
     /// Delivers one chunk. Reconnects and retries after a connection error, except for the first
     /// chunk, where there is no progress to preserve.
     async fn deliver(&mut self, chunk: &SnapshotChunk) -> Result<(), Status> {
-        let deadline = Instant::now() + RESUME_TIMEOUT;
-        let mut interrupted = false;
-        loop {
-            let member = self.shared.member.get().filter(|member| {
-                member.is_running()
-                    && member.status().term == self.term
-                    && !member.configuration().is_removed(self.peer)
-            });
-            let member =
-                member.ok_or_else(|| Status::aborted("the term ended or the peer was removed"))?;
+        let (shared, peer, term) = (self.shared, self.peer, self.term);
+        let raft_id = format!("{peer:x}");
+        let offset = chunk.offset;
+        let mut resume_deadline = None;
 
-            // Report each delivered chunk, so that a long transfer is not mistaken for a stalled
-            // peer.
-            let result = timeout(CALL_TIMEOUT, self.call(chunk.clone())).await;
-            let raft_id = format!("{:x}", self.peer);
-            let offset = chunk.offset;
-            match result.unwrap_or_else(|_| Err(Status::unavailable("timed out"))) {
+        loop {
+            // Report each overdue and each delivered chunk, so that a long transfer is not mistaken
+            // for a stalled learner.
+            let member = leading_member(shared, peer, term)?;
+            let on_overdue = || {
+                leading_member(shared, peer, term)?;
+                member.report(Request::SnapshotOverdue { raft_id: peer });
+                Ok(member.is_reachable(peer))
+            };
+            let status = match await_response(self.call(chunk.clone()), on_overdue).await {
                 Ok(()) => {
-                    if interrupted {
+                    if resume_deadline.is_some() {
                         tracing::info!(raft_id, offset, "resumed snapshot transfer");
                     }
                     member.report(Request::SnapshotProgress {
-                        raft_id: self.peer,
+                        raft_id: peer,
                         bytes: offset + chunk.data.len() as u64,
                     });
                     return Ok(());
                 }
-                Err(status)
-                    if offset > 0 && is_connection_error(&status) && Instant::now() < deadline =>
-                {
-                    if !std::mem::replace(&mut interrupted, true) {
-                        tracing::warn!(
-                            raft_id,
-                            offset,
-                            error = status.message(),
-                            "snapshot transfer interrupted"
-                        );
-                    }
-                    sleep(RECONNECT_BACKOFF).await;
-                }
+                Err(status) if offset > 0 && is_connection_error(&status) => status,
                 Err(status) => return Err(status),
+            };
+
+            let deadline = *resume_deadline.get_or_insert_with(|| {
+                let error = status.message();
+                tracing::warn!(raft_id, offset, error, "snapshot transfer interrupted");
+                Instant::now() + RESUME_TIMEOUT
+            });
+            if Instant::now() >= deadline {
+                return Err(status);
             }
+            sleep(RECONNECT_BACKOFF).await;
         }
     }
 
@@ -189,6 +192,41 @@ impl Sender<'_> {
             .await?;
         self.client = Some(client);
         Ok(())
+    }
+}
+
+/// Returns the local raft member, unless its transfer to `peer` in `term` has become pointless.
+fn leading_member(shared: &Shared, peer: u64, term: u64) -> Result<&Handle, Status> {
+    let member = shared.member.get().filter(|member| {
+        member.is_running()
+            && member.status().term == term
+            && !member.configuration().is_removed(peer)
+    });
+    member.ok_or_else(|| Status::aborted("the term ended or the peer was removed"))
+}
+
+/// Waits for the response to a call. `on_overdue` runs at each [`OVERDUE_INTERVAL`], and returns
+/// whether the peer is reachable, in which case the call is waiting for the peer's disk.
+async fn await_response(
+    call: impl Future<Output = Result<(), Status>>,
+    on_overdue: impl Fn() -> Result<bool, Status>,
+) -> Result<(), Status> {
+    let started = Instant::now();
+    let mut call = std::pin::pin!(call);
+    loop {
+        if let Ok(response) = timeout(OVERDUE_INTERVAL, &mut call).await {
+            return response;
+        }
+
+        let is_reachable = on_overdue()?;
+        let limit = if is_reachable {
+            DISK_TIMEOUT
+        } else {
+            LINK_TIMEOUT
+        };
+        if started.elapsed() >= limit {
+            return Err(Status::unavailable("timed out"));
+        }
     }
 }
 
@@ -355,6 +393,26 @@ mod tests {
         }
         sent.extend_from_slice(&tail.unwrap());
         assert!(sent == expected, "{} bytes were sent", sent.len());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn call_waits_for_a_slow_disk_but_not_for_a_lost_peer() {
+        let term_ended = Err(Status::aborted("the term ended"));
+        for (case, peer, response_secs, waited_secs) in [
+            ("25 syncs of 8 s", Ok(true), 200, 200),
+            ("frozen disk", Ok(true), 9000, 300),
+            ("lost link", Ok(false), 9000, 30),
+            ("new leader", term_ended, 9000, 5),
+        ] {
+            let started = Instant::now();
+            let call = async {
+                sleep(Duration::from_secs(response_secs)).await;
+                Ok(())
+            };
+            let result = await_response(call, || peer.clone()).await;
+            assert_eq!(started.elapsed().as_secs(), waited_secs, "{case}");
+            assert_eq!(result.is_ok(), waited_secs == response_secs, "{case}");
+        }
     }
 
     /// Returns a chunk of ten bytes, which repeats the format's version. The snapshot's index is

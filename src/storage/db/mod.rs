@@ -176,6 +176,8 @@ pub struct Db {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OpenMode {
     Create,
+    /// Written without the WAL, which therefore needs no sync.
+    CreateUnsynced,
     ReadWrite,
     ReadOnly(Wal),
     /// Writable, but never compacted. A repair only guesses the order of the table files, so a
@@ -289,6 +291,33 @@ impl Drop for DirCleanup {
 impl Db {
     /// Durably creates an empty database. `path` must be absent or an empty directory.
     pub fn create(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
+        let lease = PathLease::acquire(path);
+        state_dir::create_dir(path)?;
+        let db = Db::create_in(OpenMode::Create, path, lease, ring, options)?;
+        db.write_salt_file()?;
+        Ok(db)
+    }
+
+    /// Creates an empty database for [`Changes::commit_without_wal`], with no syncs but RocksDB's
+    /// own. A flush makes its content durable, and the caller must sync the parent directory.
+    pub(super) fn create_unsynced(
+        path: &Path,
+        ring: &DekRing,
+        options: &DbOptions,
+    ) -> Result<Db, DbError> {
+        let lease = PathLease::acquire(path);
+        state_dir::create_dir_unsynced(path)?;
+        Db::create_in(OpenMode::CreateUnsynced, path, lease, ring, options)
+    }
+
+    /// Creates a database in an empty directory, and writes its first records.
+    fn create_in(
+        mode: OpenMode,
+        path: &Path,
+        lease: Option<PathLease>,
+        ring: &DekRing,
+        options: &DbOptions,
+    ) -> Result<Db, DbError> {
         let salt = new_salt().map_err(|error| seal_error(path, meta::SALT, error))?;
         let sealer = rows_sealer(path, ring, &salt)?;
         let index_key_error = |error| seal_error(path, meta::INDEX_KEY, error);
@@ -304,16 +333,17 @@ impl Db {
             hasher: IndexHasher::new(&index_key),
         };
 
-        let lease = PathLease::acquire(path);
-        state_dir::create_dir(path)?;
-        let db = Db::open_in(OpenMode::Create, path, lease, options, |_| Ok(settings))?;
+        let db = Db::open_in(mode, path, lease, options, |_| Ok(settings))?;
         let mut changes = db.changes();
         changes.put(ColumnFamily::Meta, meta::SALT, &salt);
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
         changes.put_record(meta::SCHEMA, db.schema())?;
         changes.put_record(meta::APPLIED, &LogPosition::default())?;
-        changes.commit_synced()?;
-        db.write_salt_file()?;
+        if mode == OpenMode::CreateUnsynced {
+            changes.commit_without_wal()?;
+        } else {
+            changes.commit_synced()?;
+        }
         Ok(db)
     }
 
@@ -838,8 +868,10 @@ impl Db {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        if !matches!(self.mode, OpenMode::ReadOnly(_) | OpenMode::Scratch)
-            && let Err(error) = self.sync_wal()
+        if !matches!(
+            self.mode,
+            OpenMode::ReadOnly(_) | OpenMode::Scratch | OpenMode::CreateUnsynced
+        ) && let Err(error) = self.sync_wal()
         {
             tracing::warn!(%error, "cannot sync database on close");
         }
@@ -960,7 +992,7 @@ fn open_rocksdb(
     let families = family_descriptors(options, cache, auto_compact);
 
     match mode {
-        OpenMode::Create => {
+        OpenMode::Create | OpenMode::CreateUnsynced => {
             let mut db_options = database_options(options);
             db_options.create_if_missing(true);
             db_options.create_missing_column_families(true);

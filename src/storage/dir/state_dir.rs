@@ -522,6 +522,12 @@ pub fn create_dir(path: &Path) -> Result<(), StateDirError> {
     }
 }
 
+/// Creates a directory in an existing one. It is durable only after a [`sync_dir`] of its parent.
+pub(crate) fn create_dir_unsynced(path: &Path) -> Result<(), StateDirError> {
+    let created = DirBuilder::new().mode(DIR_MODE).create(path);
+    created.map_err(|error| StateDirError::io("create", path, error))
+}
+
 /// Makes the names inside a directory durable.
 pub(crate) fn sync_dir(path: &Path) -> Result<(), StateDirError> {
     files::sync_directory(path).map_err(|error| StateDirError::io("sync", path, error))

@@ -120,8 +120,9 @@ impl Incoming {
             return Err(SnapshotError::Full);
         }
 
+        fail::fail_point!("snapshot::before_create");
         let active = self.store.db();
-        let db = Db::create(&directory.0, &active.sealer().keys(), &active.options())?;
+        let db = Db::create_unsynced(&directory.0, &active.sealer().keys(), &active.options())?;
         fail::fail_point!("snapshot::before_build");
 
         let (index, term) = (metadata.index(), metadata.term());

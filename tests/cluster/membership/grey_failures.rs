@@ -4,13 +4,14 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
 use swarm_manager::api::types::{CreateConfigRequest, GetConfigRequest};
 
 use crate::harness::group::Group;
 use crate::harness::lan::Lan;
 use crate::harness::members::{
-    config_spec, create_config, id_of, leader_of, start_joiner, status, wait_compacted,
-    wait_converged,
+    config_spec, create_config, id_of, leader_of, reachable_voters, start_joiner, status,
+    wait_compacted, wait_converged,
 };
 use crate::harness::network::Link;
 use crate::harness::process::Process;
@@ -94,6 +95,21 @@ fn start_with_default_tick() -> [Swarmd; 3] {
     let nodes = [a, b, c];
     wait_converged(&nodes);
     nodes
+}
+
+/// Makes each fsync of a node take 8 s, until the returned process is dropped.
+fn delay_syncs(node: &Swarmd) -> Process {
+    let mut strace = Command::new("strace");
+    strace.args(["-fqq", "-o/dev/null", "--trace=fsync,fdatasync"]);
+    strace.arg("--inject=fsync,fdatasync:delay_exit=8s");
+    let tracer = Process::spawn(strace.arg(format!("-p{}", node.pid())));
+
+    wait_for("strace is attached", TIMEOUT, || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+        let is_traced = !status.contains("TracerPid:\t0\n");
+        is_traced.then_some(()).ok_or(status)
+    });
+    tracer
 }
 
 /// Starts a node on a new host whose MTU exceeds that of the network. With `join`, it joins that
@@ -266,12 +282,7 @@ mod slow {
         let nodes = start_with_default_tick();
         let term = status(&nodes[0])["term"].clone();
 
-        let _tracers = [1, 2].map(|follower| {
-            let mut strace = Command::new("strace");
-            strace.args(["-fqq", "-o/dev/null", "--trace=fsync,fdatasync"]);
-            strace.arg("--inject=fsync,fdatasync:delay_exit=8s");
-            Process::spawn(strace.arg(format!("-p{}", nodes[follower].pid())))
-        });
+        let _tracers = [1, 2].map(|follower| delay_syncs(&nodes[follower]));
         assert_writes_go_on(&nodes[0], Duration::from_secs(60)).await;
         assert_eq!(status(&nodes[0])["term"], term);
 
@@ -279,6 +290,49 @@ mod slow {
             let finding = format!("the disk of manager {name} is slow");
             wait_output(&nodes[0], &["doctor", "--quiet"], &finding);
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
+    async fn managers_with_slow_disks_catch_up_from_a_snapshot() {
+        const CONFIGS: usize = 60;
+        if !isolation_available() || !program_available("strace") {
+            return;
+        }
+        let [mut a, _b, mut lagging] = start_with_default_tick();
+        a.compact_often().await;
+        lagging.kill();
+        for number in 0..CONFIGS {
+            let spec = Some(config_spec(&format!("c{number}"), vec![1; 50_000]));
+            let request = CreateConfigRequest { spec };
+            a.control().await.create_config(request).await.unwrap();
+        }
+        wait_compacted(&a);
+
+        // Both managers get their slow disks just before they create the snapshot's database. The
+        // joiner's disk is already slow when it stores its admission.
+        lagging.hold_at("snapshot::before_create");
+        lagging.spawn();
+        a.wait_line("sending snapshot");
+        let (address, token) = (a.remote(), a.token("manager"));
+        let mut joiner = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
+        joiner.hold_at("join::responded");
+        joiner.spawn();
+        a.wait_line("admitted manager");
+        let _tracers = [&lagging, &joiner].map(|node| {
+            let tracer = delay_syncs(node);
+            node.release();
+            tracer
+        });
+
+        wait_for("both have caught up", Duration::from_secs(540), || {
+            let statuses = [&lagging, &joiner].map(status);
+            let has_configs = |status: &Value| status["objectCounts"]["config"] == CONFIGS;
+            let is_done = statuses.iter().all(has_configs) && reachable_voters(&status(&a)) == 4;
+            is_done.then_some(()).ok_or(format!("{statuses:?}"))
+        });
+        let log = a.read_log().join("\n");
+        assert!(!log.contains("removing stalled learner"), "{log}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
