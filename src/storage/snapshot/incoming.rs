@@ -31,7 +31,7 @@ use crate::storage::{Membership, Store};
 
 /// Free space to preserve during a transfer.
 const RESERVE_BYTES: u64 = 96 * 1024 * 1024;
-/// The time for which a snapshot that did not fit is refused, unless space is freed.
+/// The longest time for which a snapshot that did not fit is refused. The next may be smaller.
 const SHORTAGE_BACKOFF: Duration = Duration::from_secs(300);
 // The new database's successive names in `raft/db`: in transfer, and complete.
 const PARTIAL: &str = "incoming.part";
@@ -48,7 +48,7 @@ struct Shared {
     state_dir: Arc<StateDir>,
     /// The snapshot in the directory `RECEIVED`. Locked while that directory is renamed.
     received: Mutex<Option<Received>>,
-    /// The free bytes with which the last transfer that did not fit began, and when it failed.
+    /// The free bytes that the last transfer that did not fit is known to need, and when it failed.
     shortage: Mutex<Option<(u64, Instant)>>,
     /// Incremented for each chunk.
     progress: AtomicU64,
@@ -113,8 +113,8 @@ impl Incoming {
 
         // The leader retries at once, and would otherwise fill the disk again and again.
         let free_bytes = self.shared.free_bytes()?;
-        let is_still_short = |(too_few, failed_at): (u64, Instant)| {
-            free_bytes <= too_few && failed_at.elapsed() < SHORTAGE_BACKOFF
+        let is_still_short = |(needed, failed_at): (u64, Instant)| {
+            free_bytes < needed && failed_at.elapsed() < SHORTAGE_BACKOFF
         };
         if free_bytes < RESERVE_BYTES || self.shared.shortage.lock().is_some_and(is_still_short) {
             return Err(SnapshotError::Full);
@@ -242,12 +242,19 @@ impl Transfer {
         }
 
         let unflushed = self.loader.db().memtable_bytes() + chunk.len() as u64;
-        if self.shared.free_bytes()? < RESERVE_BYTES + unflushed {
+        let free_bytes = self.shared.free_bytes()?;
+        if free_bytes < RESERVE_BYTES + unflushed {
             tracing::warn!(
-                free_mib = self.free_bytes_at_start >> 20,
+                free_mib = free_bytes >> 20,
                 "the leader's snapshot does not fit; free disk space on this manager"
             );
-            *self.shared.shortage.lock() = Some((self.free_bytes_at_start, Instant::now()));
+
+            // Count only this transfer's own data, since another program may have filled the disk.
+            // The margin keeps a disk that is too small from getting a second attempt by rounding.
+            let own_bytes = files::disk_usage(&self.directory.0) + unflushed;
+            let needed = RESERVE_BYTES + own_bytes + own_bytes / 8;
+            let needed = needed.min(self.free_bytes_at_start + 1);
+            *self.shared.shortage.lock() = Some((needed, Instant::now()));
             return Err(SnapshotError::Full);
         }
 

@@ -147,15 +147,22 @@ async fn aborted_transfer_leaves_nothing() {
 }
 
 #[test]
-fn snapshot_is_not_received_on_a_full_disk() {
-    let (_dir, state_dir) = empty_member();
+fn snapshot_is_refused_only_while_the_disk_is_full() {
+    let (dir, state_dir) = empty_member();
     let (_, incoming) = start_receiver(&state_dir);
     let mut transfer = incoming.begin(&Default::default()).unwrap();
     transfer.push(&wrap_chunk(&[])).unwrap();
 
-    let _full = FullDisk::at(&state_dir.raft_db());
+    let full = FullDisk::at(&state_dir.raft_db());
     let pushed = transfer.push(&wrap_chunk(&[]));
     assert!(matches!(pushed, Err(SnapshotError::Full)));
+
+    // There is room again, although less than at the start of the first transfer.
+    drop(full);
+    drop(transfer);
+    fs::write(dir.path().join("other"), vec![1; 4 << 20]).unwrap();
+    let mut transfer = incoming.begin(&Default::default()).unwrap();
+    transfer.push(&wrap_chunk(&[])).unwrap();
 }
 
 /// A directory cannot be renamed to another disk.

@@ -252,6 +252,14 @@ fn snapshot_that_meets_a_full_disk_changes_nothing_and_can_be_sent_again() {
     assert!(matches!(retry, Err(SnapshotError::Full)), "no more space");
     free_space("chunks");
 
+    // Another program fills the disk for a moment, and keeps some of it.
+    let mut transfer = send_chunks(&incoming).expect("space was freed");
+    disk.fill_leaving(0);
+    assert!(matches!(transfer.push(&[]), Err(SnapshotError::Full)));
+    drop(transfer);
+    free_space("other program");
+    disk.fill_leaving(180 << 20);
+
     // A transfer writes no WAL, so it learns of a full disk only from a flush.
     let transfer = send_chunks(&incoming).expect("space was freed");
     disk.fill_leaving(0);
