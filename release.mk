@@ -38,7 +38,7 @@ help-all: help
 PARTS = SWARM_TEST_REQUIRE_ALL=1 scripts/parts
 
 # These tests limit a manager's memory, so they need the allocator of the packages.
-MEMORY_TESTS = test(/^security::(flood|roles)::/)
+MEMORY_TESTS = test(/^(security::(flood|roles)|api::memory)::/)
 
 # The last part checks that the newest Engine stays within the manager's limits for a worker.
 test-slow: deps-integration

@@ -37,7 +37,7 @@ pub mod pair;
 pub(crate) mod presence;
 pub mod release;
 pub mod roles;
-mod shared;
+pub(crate) mod shared;
 pub mod stack;
 pub mod task;
 pub mod template;

@@ -1,12 +1,15 @@
 //! Sub-messages that many objects have in common.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use prost::bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType};
 use prost::{DecodeError, Message};
+use twox_hash::XxHash3_64;
 
 /// A copy-on-write message, which is encoded only once for all its clones.
 ///
@@ -91,9 +94,63 @@ impl<T: Message + Clone> Message for Shared<T> {
     }
 }
 
+/// The messages that are in use, by the hash of their encoding. It keeps none of them alive.
+#[derive(Default)]
+pub(crate) struct Interner<T>(Mutex<HashMap<u64, Weak<Inner<T>>>>);
+
+impl<T: Message + Clone + PartialEq> Interner<T> {
+    /// Replaces `message` with an equal one that is in use, or else offers it to later callers.
+    pub(crate) fn intern(&self, message: &mut Shared<T>) {
+        let hash = match message.encoded() {
+            Some(encoded) => XxHash3_64::oneshot(encoded),
+            None => XxHash3_64::oneshot(&message.encode_to_vec()),
+        };
+
+        let mut messages = self.0.lock();
+        let Some(known) = messages.get(&hash).and_then(Weak::upgrade) else {
+            // Leave as much room as is used, so that these scans take constant time on average.
+            if messages.len() == messages.capacity() {
+                messages.retain(|_, known| known.strong_count() > 0);
+                let live = messages.len();
+                messages.reserve(live);
+            }
+            messages.insert(hash, Arc::downgrade(&message.0));
+            return;
+        };
+        drop(messages);
+
+        let known = Shared(known);
+        if known == *message {
+            *message = known;
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interner_shares_equal_messages_and_keeps_none_alive() {
+        let interner = Interner::default();
+        let intern = |value: u32| {
+            let mut message = Shared::new(value);
+            interner.intern(&mut message);
+            message
+        };
+        let (mut first, second) = (intern(1), intern(1));
+        assert!(Arc::ptr_eq(&first.0, &second.0));
+
+        // The last owner of an interned message may change it.
+        drop(second);
+        *first = 2;
+        assert_eq!(*intern(1), 1);
+
+        for value in 0..1000 {
+            assert_eq!(*intern(value), value);
+        }
+        assert!(interner.0.lock().len() < 100);
+    }
 
     #[test]
     fn a_change_reaches_neither_a_clone_nor_a_stale_encoding() {

@@ -70,5 +70,6 @@ pub(crate) use store::history::{ResumeError, ResumedWatch};
 pub(crate) use store::proposal::{Position, Proposal, Proposer};
 pub(crate) use store::{Batch, Guarded, Source};
 pub use store::{ReadTx, Store, Tx};
+pub(crate) use tables::intern::{LARGE_OBJECT_BYTES, intern_task};
 pub use tables::{Action, AnyObject, By, StoreObject, Table};
 pub use watch::{Change, EventBatch, Gap, Interest, RecvError, Subscription};

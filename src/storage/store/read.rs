@@ -15,12 +15,17 @@ use crate::runtime::Progress;
 use crate::storage::db::{Db, View};
 use crate::storage::journal::Journal;
 use crate::storage::log::LogPosition;
+use crate::storage::tables::intern::intern;
 use crate::storage::tables::keys::{self, Id, Index, Key, LookupKeyBuilder};
 use crate::storage::tables::{self, AnyObject, StoreObject, Table, check_selector, rows};
 use crate::storage::{By, StoreError};
 
 /// Number of rows fetched per multi-get during an index lookup.
 const MULTI_GET_ROWS: usize = 128;
+/// The number of rows in the first multi-get of a query, when their size is still unknown.
+const FIRST_MULTI_GET_ROWS: usize = 16;
+/// The size at which later multi-gets aim, judging by the largest row so far.
+const MULTI_GET_BYTES: usize = 4 << 20;
 
 /// Maximum number of rows that one lookup may add to the object cache, so that it cannot evict the
 /// working set.
@@ -107,9 +112,10 @@ impl State {
             .decode(key)
             .inspect_err(|error| db.record_corruption(error))?;
 
+        let bytes = row.payload.len();
+        intern(&mut object, bytes);
         if fill_cache {
             self.cache.share_spec(&mut object);
-            let bytes = row.payload.len();
             self.cache
                 .fill(key, &object, bytes, row.index, self.applied.index);
         }
@@ -229,14 +235,22 @@ impl Reader<'_> {
         f: Visitor<'_, E>,
     ) -> Result<(), E> {
         let fill_cache = ids.len() <= CACHE_FILL_ROWS_MAX;
-        let chunk_rows = match table {
+        let rows_max = match table {
             // Each of these can take a megabyte.
             Table::Config | Table::Secret => 1,
             _ => MULTI_GET_ROWS,
         };
 
-        for ids in ids.chunks(chunk_rows) {
-            let objects = self.multi_get(table, ids, fill_cache)?;
+        let mut chunk_rows = rows_max.min(FIRST_MULTI_GET_ROWS);
+        let mut largest_row = 1;
+        let mut remaining = ids;
+        while !remaining.is_empty() {
+            let (chunk, rest) = remaining.split_at(chunk_rows.min(remaining.len()));
+            let (objects, row_bytes) = self.multi_get(table, chunk, fill_cache)?;
+            remaining = rest;
+            largest_row = largest_row.max(row_bytes);
+            chunk_rows = (MULTI_GET_BYTES / largest_row).clamp(1, rows_max);
+
             // Skip dangling index entries; `swarm-db verify --index` reports them as corruption.
             objects.into_iter().flatten().try_for_each(&mut *f)?;
         }
@@ -318,13 +332,14 @@ impl Reader<'_> {
         Ok(ids)
     }
 
-    /// Fetches objects in the order of `ids`, with one multi-get for all cache misses.
+    /// Fetches objects in the order of `ids`, with one multi-get for all cache misses. Also returns
+    /// the size of the largest row that was read from the database.
     fn multi_get(
         &self,
         table: Table,
         ids: &[Id],
         fill_cache: bool,
-    ) -> Result<Vec<Option<AnyObject>>, StoreError> {
+    ) -> Result<(Vec<Option<AnyObject>>, usize), StoreError> {
         // Look in the pending changes first, since they are newer than both the cache and the disk.
         let mut results = vec![None; ids.len()];
         let mut cache_misses = Vec::new();
@@ -339,18 +354,19 @@ impl Reader<'_> {
             }
         }
         if cache_misses.is_empty() {
-            return Ok(results);
+            return Ok((results, 0));
         }
 
         // Read the rest in key order, and put each object back at its requested position.
         cache_misses.sort_unstable();
         let keys = cache_misses.iter().map(|(key, _)| key.as_slice());
         let stored = self.state.view.get_many(rows::family_of(table), keys)?;
+        let largest_row = stored.iter().flatten().map(Vec::len).max();
         for ((key, position), sealed) in cache_misses.iter().zip(stored) {
             let object = sealed.map(|sealed| self.state.decode_row(key, &sealed, fill_cache));
             results[*position] = object.transpose()?;
         }
-        Ok(results)
+        Ok((results, largest_row.unwrap_or(0)))
     }
 
     /// Returns the keys of a table's rows that have unapplied changes. A key may be repeated.

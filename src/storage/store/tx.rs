@@ -22,6 +22,7 @@ use crate::api::naming::lower;
 use crate::api::types::{Resource, Version};
 use crate::storage::records::{Query, Record, RecordTable, encoding};
 use crate::storage::tables::counts::TaskCounts;
+use crate::storage::tables::intern::intern;
 use crate::storage::tables::keys::{Id, Index, LookupKeyBuilder};
 use crate::storage::tables::{Action, AnyObject, StoreObject, Table};
 use crate::storage::watch::Change;
@@ -437,10 +438,11 @@ impl Tx {
     fn record(
         &mut self,
         action: Action,
-        object: AnyObject,
+        mut object: AnyObject,
         payload: Bytes,
         old: Option<AnyObject>,
     ) -> Result<(), StoreError> {
+        intern(&mut object, payload.len());
         let bytes = proposal::change_bytes(object.table(), payload.len());
         let change = TxChange::new(action, object, payload, old)?;
 

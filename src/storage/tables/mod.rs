@@ -6,6 +6,7 @@
 pub(super) mod auxiliary;
 pub(crate) mod counts;
 pub(super) mod diff;
+pub(super) mod intern;
 pub(crate) mod keys;
 mod object;
 pub(super) mod rows;

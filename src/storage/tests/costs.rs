@@ -1,12 +1,14 @@
 //! Write amplification and space reclamation.
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
-use super::support::{annotations, create, service, typical_task};
+use super::support::{annotations, create, service, task, typical_task};
 use crate::api::types::*;
 use crate::storage::db::ColumnFamily;
 use crate::storage::testutil::TestStore;
-use crate::storage::{By, StoreError, Table};
+use crate::storage::{By, Interest, StoreError, Table};
 
 /// Returns the size of RocksDB's WAL files.
 fn wal_bytes(database: &Path) -> u64 {
@@ -175,4 +177,38 @@ async fn task_has_two_index_entries() {
     create(&store, task).await;
     let report = crate::storage::inspect::check::check(&store.db().view()).unwrap();
     assert_eq!(report.index_entries, 2);
+}
+
+/// The memory of a service's tasks must not grow with their number times the size of their spec.
+#[tokio::test]
+async fn large_tasks_share_each_spec_however_they_are_read() {
+    // The tasks of one size fit into the object cache, and those of the other do not.
+    for bytes in [10_000, 70_000] {
+        let store = TestStore::new();
+        let mut events = store.watch(&[Interest::All]);
+        let mut tasks: Vec<Arc<Task>> = Vec::new();
+        for slot in 0..40 {
+            // An update is under way, so there are two specs.
+            let container = ContainerSpec {
+                env: vec!["x".repeat(bytes), (slot % 2).to_string()],
+                ..ContainerSpec::default()
+            };
+            let mut new = task(&format!("t{slot}"), "s", slot);
+            new.spec = Some(Shared::new(TaskSpec {
+                runtime: Some(task_spec::Runtime::Container(container)),
+                ..TaskSpec::default()
+            }));
+            store.update(|tx| tx.create(new)).await.unwrap();
+
+            let batch = events.recv().await.unwrap();
+            tasks.extend(batch.changes[0].get::<Task>().cloned());
+        }
+
+        for by in [By::All, By::ServiceId("s".into())] {
+            tasks.extend(store.view(|view| view.find::<Task>(by)).unwrap());
+        }
+        let copies = tasks.iter().map(|task| std::ptr::from_ref(task.spec()));
+        let copies = BTreeSet::from_iter(copies);
+        assert_eq!((tasks.len(), copies.len()), (120, 2), "{bytes} bytes");
+    }
 }

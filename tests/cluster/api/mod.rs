@@ -4,6 +4,7 @@ pub mod access;
 pub mod agent;
 pub mod docker_api;
 pub mod events;
+pub mod memory;
 pub mod monitoring;
 pub mod networks;
 pub mod orchestrate;

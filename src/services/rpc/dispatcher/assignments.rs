@@ -56,8 +56,8 @@ use crate::services::model::tasks::preparation;
 use crate::services::model::variables;
 use crate::services::model::volumes::awaited;
 use crate::storage::{
-    Action, By, Change, EventBatch, Interest, ReadTx, RecordTable, RecvError, Source as _, Store,
-    StoreError, Subscription,
+    Action, By, Change, EventBatch, Interest, LARGE_OBJECT_BYTES, ReadTx, RecordTable, RecvError,
+    Source as _, Store, StoreError, Subscription, intern_task,
 };
 
 /// A source of secrets, configs and registry credentials.
@@ -85,7 +85,7 @@ type Key = (Kind, Arc<str>);
 /// An update or removal of one object that has not been sent yet.
 enum PendingChange {
     Task(Arc<Task>),
-    /// A task beyond [`DECODED_CHANGES_MAX`].
+    /// A small task beyond [`DECODED_CHANGES_MAX`].
     EncodedTask(Vec<u8>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
@@ -216,10 +216,17 @@ impl AssignmentSet {
         if resend {
             if complete_agent_copy(&mut shown, task, needs_dependencies, source)? {
                 encoded = shown.encode_to_vec();
+                if encoded.len() > LARGE_OBJECT_BYTES {
+                    intern_task(Arc::make_mut(&mut shown));
+                }
             }
 
-            // The first message is sent at once, so its tasks need not be kept in compact form.
-            let pending = if self.sequence == 0 || self.pending.len() < DECODED_CHANGES_MAX {
+            // The first message is sent at once, so its tasks need not be kept in compact form. A
+            // large task shares its spec, which the encoded form would copy.
+            let stays_decoded = self.sequence == 0
+                || self.pending.len() < DECODED_CHANGES_MAX
+                || encoded.len() > LARGE_OBJECT_BYTES;
+            let pending = if stays_decoded {
                 PendingChange::Task(shown)
             } else {
                 PendingChange::EncodedTask(encoded)
