@@ -378,6 +378,10 @@ impl<M: StateMachine> Applier<M> {
         }
 
         match task {
+            // The transactions of the skipped entries are committed, and must not be repeated.
+            ApplyTask::EndTerm(ProposeError::NotLeader) if self.abandoned => {
+                self.machine.end_term(ProposeError::LostLeadership);
+            }
             ApplyTask::EndTerm(error) => self.machine.end_term(error.clone()),
             ApplyTask::BeginTerm(term) => {
                 self.machine.begin_term(*term);

@@ -116,7 +116,8 @@ impl Group for Handle {
     async fn prepare_read(&self) -> Result<ReadFrom, ProposeError> {
         match self.confirm_leader().await {
             Ok(_) => Ok(ReadFrom::Leader),
-            Err(ProposeError::LostLeadership) => Ok(ReadFrom::Local),
+            // A demoted leader stops its member while the last forwarded calls are still arriving.
+            Err(ProposeError::LostLeadership | ProposeError::Stopped) => Ok(ReadFrom::Local),
             Err(error) => Err(error),
         }
     }

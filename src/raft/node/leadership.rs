@@ -9,8 +9,8 @@ use crate::raft::error::RaftError;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// How long a transfer waits for transactions in flight.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a transfer waits for the log to commit. With fsyncs of 8 s, that takes up to 16 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -153,6 +153,8 @@ pub(super) struct LeaderTransfer {
     /// When to start even with transactions in flight; `None` if no transfer is requested.
     deadline: Option<Instant>,
     replies: Vec<TransferReply>,
+    /// The voter that has asked to lead, if any.
+    requester: Option<u64>,
     /// The last transfer started with no transaction in flight.
     drained: bool,
 }
@@ -162,6 +164,16 @@ impl LeaderTransfer {
     pub(crate) fn request(&mut self, reply: Option<TransferReply>, now: Instant) {
         self.deadline.get_or_insert(now + DRAIN_TIMEOUT);
         self.replies.extend(reply);
+    }
+
+    /// Requests a transfer to a voter that has asked for it.
+    pub(crate) fn request_for(&mut self, raft_id: u64, now: Instant) {
+        self.request(None, now);
+        self.requester = Some(raft_id);
+    }
+
+    pub(crate) fn requester(&self) -> Option<u64> {
+        self.requester
     }
 
     pub(crate) fn is_pending(&self) -> bool {
@@ -177,6 +189,7 @@ impl LeaderTransfer {
     /// Reports to all callers whether raft-rs started the transfer.
     pub(crate) fn finish(&mut self, result: &Result<(), RaftError>, drained: bool) {
         self.deadline = None;
+        self.requester = None;
         self.drained = drained && result.is_ok();
         for reply in self.replies.drain(..) {
             let _ = reply.send(result.clone());

@@ -707,6 +707,11 @@ impl<L: LogStore> Node<L> {
             if self.learners.observe(&message, now) {
                 self.change_learner(ChangeKind::Add, from, now);
             }
+
+            // raft-rs would start this transfer at once, and drop the proposals of this batch.
+            if kind == MessageType::MsgTransferLeader {
+                return self.transfer.request_for(from, now);
+            }
         }
 
         if let Err(error) = self.raw.step(message) {
@@ -722,7 +727,7 @@ impl<L: LogStore> Node<L> {
         }
 
         // These proposals enter the log, so `observe_role` must no longer report that a retry is
-        // safe, even if the last leader transfer began with the whole log applied.
+        // safe, even if the last leader transfer began with the whole log committed.
         self.transfer.take_drained();
 
         let entries = proposals.into_iter().map(|proposal| Entry {
@@ -1185,8 +1190,9 @@ impl<L: LogStore> Node<L> {
         let last_index = self.raw.raft.raft_log.last_index();
         let leader_term = self.is_leader().then_some(term);
         if let Some(effect) = self.leader_state.observe(leader_term, last_index) {
-            // If the transfer began with the whole log applied, no waiting proposal is in the log.
-            // `NotLeader` tells the callers that a retry is safe.
+            // If the transfer began with the whole log committed, the applier completes those
+            // entries first, and no proposal that then waits is in the log. `NotLeader` tells the
+            // callers that a retry is safe.
             let error = if self.transfer.take_drained() {
                 ProposeError::NotLeader
             } else {
@@ -1275,14 +1281,18 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Starts a requested transfer once the whole log is applied, or after a timeout.
+    /// Starts a requested transfer once the applier has been given the whole log, or after a timeout.
     fn poll_transfer(&mut self, now: Instant) {
-        let drained = self.apply.applied() == self.raw.raft.raft_log.last_index();
+        let drained = self.apply.dispatched_index() == self.raw.raft.raft_log.last_index();
         if !self.transfer.is_due(drained || !self.is_leader(), now) {
             return;
         }
 
-        let result = self.transferee().map(|target| {
+        let target = match self.transfer.requester() {
+            Some(requester) if self.is_leader() => Ok(requester),
+            _ => self.transferee(),
+        };
+        let result = target.map(|target| {
             tracing::info!(to = format!("{target:x}"), "transferring leadership");
             // raft-rs would ignore a second attempt for a whole election timeout.
             self.raw.raft.abort_leader_transfer();

@@ -166,7 +166,7 @@ fn concurrent_transfer_requests_all_succeed() {
     let group = FaultyGroup::new(3, /* seed */ 8);
     let (before, _) = group.write("before");
     let (leader, term, machine) = group.wait_for_leader(|_| true);
-    // A write in flight keeps the first request pending until the second arrives.
+    // The transfer does not wait for the applier to complete a write.
     machine.0.with(|recording| recording.blocked = true);
     let proposal = Proposal {
         request_id: 1,

@@ -719,7 +719,25 @@ fn retry_is_declared_safe_only_after_a_transfer_without_writes_in_flight() {
         member.propose().unwrap();
     };
 
-    let rows: [(_, fn(&mut Member), _); 4] = [
+    let commit_slowly = |member: &mut Member| {
+        member.propose().unwrap();
+        member.transfer();
+        member.run(8 * SECOND);
+        member.acknowledge(2);
+        assert!(member.has_sent(MsgTimeoutNow));
+    };
+    let follower_asks = |member: &mut Member| {
+        member.handle.step(message(MsgTransferLeader, 2, TERM));
+        member.propose().unwrap();
+        member.acknowledge(2);
+        assert!(member.has_sent(MsgTimeoutNow));
+        let dropped = Call::EndTerm(ProposeError::Dropped);
+        assert!(!member.machine.calls().contains(&dropped));
+    };
+
+    let rows: [(_, fn(&mut Member), _); 6] = [
+        ("slow commit", commit_slowly, ProposeError::NotLeader),
+        ("follower asks", follower_asks, ProposeError::NotLeader),
         ("no transfer", |_| {}, ProposeError::LostLeadership),
         ("drained", transfer, ProposeError::NotLeader),
         (
@@ -861,8 +879,9 @@ fn proposal_that_raft_drops_fails_the_transactions_in_flight() {
     let mut member = Member::leader(3);
     let last_index = member.log.last_index();
 
-    // A request for leadership in the same batch makes raft-rs drop the proposal.
-    member.handle.step(message(MsgTransferLeader, 2, TERM));
+    // A request for leadership without a term goes straight to raft-rs, which then drops the
+    // proposal of the same batch.
+    member.handle.step(message(MsgTransferLeader, 2, 0));
     member.propose().unwrap();
 
     assert_eq!(member.log.last_index(), last_index);

@@ -44,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tower::ServiceBuilder;
 use tower::util::BoxCloneSyncService;
@@ -51,7 +52,8 @@ use tower::util::BoxCloneSyncService;
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::{Authorized, Authorizer};
 use crate::runtime::sleep_until;
-use crate::storage::StoreError;
+use crate::services::members::METADATA_RETRY_SAFE;
+use crate::storage::{ProposeError, StoreError};
 use accept::ConnectionLimits;
 use limits::{Limited, trim_head};
 use proxy::{Proxied, Proxy};
@@ -126,6 +128,9 @@ pub async fn serve(
     // proxy, in that order.
     let backlog = proxy.as_ref().map(|proxy| proxy.backlog.clone());
     let inner = routes.prepare();
+    #[cfg(feature = "failpoints")]
+    let inner =
+        tower::service_fn(move |request| proxy::call_with_failpoint(inner.clone(), request));
     let inner = Limited::new(BoxCloneSyncService::new(Proxied { proxy, inner }));
     let service = ServiceBuilder::new()
         .layer_fn(metrics::MetricsService)
@@ -223,6 +228,12 @@ fn http2_server(
 /// Maps a store error to a gRPC status.
 pub(super) fn store_status(error: StoreError) -> Status {
     match error {
+        StoreError::Propose(ProposeError::NotLeader) => {
+            let mut status = Status::unavailable(error.to_string());
+            let yes = MetadataValue::from_static("true");
+            status.metadata_mut().insert(METADATA_RETRY_SAFE, yes);
+            status
+        }
         StoreError::Propose(error) => Status::unavailable(error.to_string()),
         StoreError::Closed => Status::unavailable(error.to_string()),
         error => Status::internal(error.to_string()),

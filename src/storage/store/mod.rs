@@ -289,7 +289,7 @@ impl Store {
         if bytes > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(bytes).into());
         }
-        let object_version = tx_start.object_version.ok_or(ProposeError::Stopped)?;
+        let object_version = tx_start.object_version.ok_or(ProposeError::NotLeader)?;
         let Some(term) = tx_start.term else {
             return Err(self.inner.pipeline.lock().rejection().into());
         };

@@ -186,10 +186,10 @@ impl Outcome {
     }
 }
 
-/// Turns `LostLeadership` (outcome unknown) into `NotLeader`, for a transaction never proposed.
+/// Turns an error with an unknown outcome into `NotLeader`, for a transaction never proposed.
 pub(crate) fn not_proposed(error: ProposeError) -> ProposeError {
     match error {
-        ProposeError::LostLeadership => ProposeError::NotLeader,
+        ProposeError::LostLeadership | ProposeError::Stopped => ProposeError::NotLeader,
         error => error,
     }
 }

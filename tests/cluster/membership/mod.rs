@@ -5,6 +5,7 @@ pub mod changes;
 pub mod clocks;
 pub mod failover;
 pub mod grey_failures;
+pub mod handovers;
 pub mod hangs;
 pub mod history_checker;
 pub mod joining;

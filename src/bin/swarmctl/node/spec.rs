@@ -1,7 +1,5 @@
 //! Updates of a node's spec.
 
-use tonic::{Code, Status};
-
 use crate::context::{Context, request_with_flag};
 use crate::errors::retry_conflicts;
 use crate::resolve;
@@ -37,7 +35,7 @@ pub async fn update_spec(
     flag: Option<&'static str>,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<String> {
-    let mut attempt = async || {
+    retry_conflicts(async || {
         let node = resolve::node(context, reference).await?;
         let mut spec = node.spec.clone().unwrap_or_default();
         edit(&mut spec);
@@ -53,14 +51,6 @@ pub async fn update_spec(
         let request = request_with_flag(update, flag);
         context.control.update_node(pair::merged(request)).await?;
         Ok(node.id)
-    };
-
-    // A leader that commits its own demotion hands over at once, which can cut off the reply. The
-    // second attempt then finds the spec already changed.
-    match retry_conflicts(&mut attempt).await {
-        Err(error) if error.downcast_ref().map(Status::code) == Some(Code::Unavailable) => {
-            retry_conflicts(attempt).await
-        }
-        result => result,
-    }
+    })
+    .await
 }

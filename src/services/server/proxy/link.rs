@@ -1,9 +1,10 @@
 //! The shared connection to the leader.
 //!
 //! The connection is opened on demand and dropped when it breaks or the leader changes. A leader
-//! change also cancels in-flight calls, so a leader that vanished cannot block its callers. After a
-//! period without a reachable leader, new calls use a new connection. TCP doubles the delay between
-//! retransmissions, so the old one can stall for as long again as the link was down.
+//! change also limits the wait for in-flight calls, so a leader that vanished cannot block its
+//! callers. After a period without a reachable leader, new calls use a new connection. TCP doubles
+//! the delay between retransmissions, so the old one can stall for as long again as the link was
+//! down.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use super::lookup::{LeaderLookup, Peer};
 use crate::identity::SecurityConfig;
 use crate::identity::auth::epoch::METADATA_EPOCH;
 use crate::identity::tls::connect::{connect_manager, root_cause};
+use crate::runtime::STALL_TIMEOUT;
 
-/// Time that a deposed leader is given to finish in-flight calls.
+/// Time that any deposed leader is given to finish in-flight calls.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 
 /// Whether a call may be executed twice.
@@ -33,12 +35,37 @@ pub(crate) enum Repeat {
 
 /// The outcome of one forwarding attempt.
 pub(crate) enum SendOutcome {
-    /// Response headers arrived. The token is cancelled when the leader changes.
-    Response(Response<Body>, CancellationToken),
+    /// Response headers arrived.
+    Response(Response<Body>, Tenure),
     /// The request never reached the leader.
     NotDelivered(String),
     /// The request may have reached the leader, but no response arrived.
     Unknown(String),
+}
+
+/// The leadership of the manager to which a call was sent.
+#[derive(Clone)]
+pub(crate) struct Tenure {
+    leader: LeaderLookup,
+    raft_id: u64,
+    deposed: CancellationToken,
+}
+
+impl Tenure {
+    /// Waits until another member leads.
+    pub(crate) async fn ended(&self) {
+        self.deposed.cancelled().await;
+    }
+
+    /// Waits until another member leads, and this one can no longer be expected to reply.
+    ///
+    /// A leader that hands over still completes its calls, also while it stops or is removed, and
+    /// only it knows whether a write has committed. So it is given up early only if it is silent.
+    pub(crate) async fn abandoned(&self) {
+        self.ended().await;
+        tokio::time::sleep(DEPOSED_GRACE).await;
+        let _ = tokio::time::timeout(STALL_TIMEOUT, self.leader.silent(self.raft_id)).await;
+    }
 }
 
 #[derive(Clone)]
@@ -96,7 +123,12 @@ impl LeaderLink {
 
         // Race the call against the loss of the leader. An unreachable leader always moves later
         // calls to a new connection, but ends only a call that may be repeated.
-        let mut channel = connection.channel.clone();
+        let tenure = Tenure {
+            leader: self.leader.clone(),
+            raft_id: peer.raft_id,
+            deposed: connection.deposed,
+        };
+        let mut channel = connection.channel;
         let response = async { channel.ready().await?.call(request).await };
         let given_up = async {
             self.leader.unreachable(peer.raft_id).await;
@@ -104,18 +136,25 @@ impl LeaderLink {
                 std::future::pending::<()>().await;
             }
         };
+        let deposed = async {
+            match repeat {
+                Repeat::Safe => {
+                    tenure.ended().await;
+                    tokio::time::sleep(DEPOSED_GRACE).await;
+                }
+                Repeat::Unsafe => tenure.abandoned().await,
+            }
+        };
         let result = tokio::select! {
             result = response => result,
             () = given_up => {
                 return SendOutcome::Unknown(format!("the leader {} is unreachable", peer.addr));
             }
-            () = deposed_with_grace(&connection.deposed) => {
-                return SendOutcome::Unknown(peer.deposed_message());
-            }
+            () = deposed => return SendOutcome::Unknown(peer.deposed_message()),
         };
 
         match result {
-            Ok(response) => SendOutcome::Response(response, connection.deposed),
+            Ok(response) => SendOutcome::Response(response, tenure),
             Err(error) => {
                 let reason = format!(
                     "lost connection to the leader {}: {}",
@@ -180,12 +219,6 @@ impl LeaderLink {
         ));
         Ok(connection)
     }
-}
-
-/// Waits for a leader change plus a grace period, in which the old leader can report outcomes.
-async fn deposed_with_grace(deposed: &CancellationToken) {
-    deposed.cancelled().await;
-    tokio::time::sleep(DEPOSED_GRACE).await;
 }
 
 /// Waits until `raft_id` is no longer the known leader.

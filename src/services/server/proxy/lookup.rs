@@ -152,6 +152,23 @@ impl LeaderLookup {
         }
     }
 
+    /// Waits until the member `raft_id` is unreachable although its host refuses no connection. A
+    /// manager that refuses them is either finishing its calls, or has closed their connections.
+    pub(super) async fn silent(&self, raft_id: u64) {
+        let is_silent =
+            |member: &MemberView| member.raft_id == raft_id && !member.reachable && !member.stopped;
+        let mut was_silent = false;
+        loop {
+            // A manager that stops looks silent until the next dial is refused, so check twice.
+            let members = self.shared.group.members().unwrap_or_default();
+            let is_silent = members.iter().any(is_silent);
+            if std::mem::replace(&mut was_silent, is_silent) && is_silent {
+                return;
+            }
+            tokio::time::sleep(REACHABILITY_POLL_INTERVAL).await;
+        }
+    }
+
     /// Waits for a leader and returns the route for a call to the gRPC method at `path`. Fails
     /// immediately if the quorum is lost or this node is not a member.
     pub(crate) async fn route(&self, path: &str, deadline: Instant) -> Result<Route, Status> {

@@ -9,7 +9,10 @@
 //! - A call is retried only if it was not executed or is idempotent. Otherwise the caller is told
 //!   that the outcome is unknown.
 //! - The answer to a read, or its error, comes from a leader that a quorum has confirmed.
-//! - A forwarded stream fails as soon as another leader is known.
+//! - A call that a leader rejects without effect, because it has just been replaced, goes to the
+//!   next leader. That includes this manager's own calls.
+//! - A forwarded stream fails as soon as another leader is known. Any other call gets the former
+//!   leader's reply, unless that manager falls silent.
 //! - Waiting for a leader is bounded, and ends early if the quorum is lost.
 //! - Requests have passed the limits, and anonymous ones have a connection of their own.
 
@@ -41,16 +44,18 @@ use crate::identity::tls::connect::Connection;
 use crate::identity::{Caller, SecurityConfig};
 use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
 use body::RelayedBody;
-use link::{LeaderLink, Repeat, SendOutcome};
+use link::{LeaderLink, Repeat, SendOutcome, Tenure};
 use lookup::Peer;
 
+#[cfg(feature = "failpoints")]
+pub(super) use body::call_with_failpoint;
 pub use lookup::NO_LEADER;
 pub(crate) use lookup::{LeaderLookup, Route};
 
 /// Delay before a retry, cut short by a leadership change.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Maximum attempts for a read that is interrupted by leadership loss.
-const READ_ATTEMPTS_MAX: usize = 3;
+/// Maximum number of times that this manager serves a call and finds that it has been deposed.
+const LOCAL_ATTEMPTS_MAX: usize = 3;
 
 /// The [`METADATA_READ`] value with which a control socket client requests a local, possibly stale
 /// read.
@@ -110,22 +115,10 @@ impl Proxy {
         }
     }
 
-    /// Wraps the leader's response so that it fails if the leader changes.
-    fn relay(
-        &self,
-        method: &MethodAuth,
-        response: Response<Body>,
-        leader_changed: CancellationToken,
-    ) -> Outcome {
-        let stop = if method.server_stream {
-            self.cancel_streams.clone()
-        } else {
-            // A unary response is about to complete anyway.
-            CancellationToken::new()
-        };
-        Outcome::Response(
-            response.map(|body| Body::new(RelayedBody::new(body, leader_changed, stop))),
-        )
+    /// Wraps the leader's response so that it cannot hang after a change of leader.
+    fn relay(&self, method: &MethodAuth, response: Response<Body>, tenure: Tenure) -> Outcome {
+        let stop = method.server_stream.then(|| self.cancel_streams.clone());
+        Outcome::Response(response.map(|body| Body::new(RelayedBody::new(body, tenure, stop))))
     }
 }
 
@@ -208,10 +201,10 @@ enum Outcome {
 }
 
 impl Proxy {
-    /// Serves a read on the leader, which may be this manager. If this manager has been deposed,
-    /// `inner` answers from possibly stale local data. That answer is discarded and the read is
-    /// retried on the next leader, since the client did not ask for a local read.
-    async fn read_on_leader(
+    /// Serves a unary call on the leader, which may be this manager. If this manager has been
+    /// deposed, `inner` rejects a write, or answers a read from possibly stale local data. That
+    /// response is discarded and the call is retried on the next leader.
+    async fn call_on_leader(
         &self,
         method: &'static MethodAuth,
         request: Request<Body>,
@@ -220,7 +213,7 @@ impl Proxy {
         let (parts, incoming) = request.into_parts();
         let message = incoming.collect().await?.to_bytes();
 
-        for _ in 0..READ_ATTEMPTS_MAX {
+        for _ in 0..LOCAL_ATTEMPTS_MAX {
             let request = body::request(parts.clone(), message.clone());
             let request = match self.forward(method, request).await? {
                 Outcome::Local(request) => request,
@@ -229,15 +222,16 @@ impl Proxy {
 
             let term = self.leader.term();
             let Ok(response) = inner.call(request).await;
-            if is_local_read_response(&response) {
+            if is_from_non_leader(&response) {
                 continue;
             }
 
             // A service that sets this header has confirmed the leadership itself. Calls that need
             // no certificate are not confirmed: they must not cause raft messages, and can read
             // only the root certificate.
-            let needs_confirmation =
-                !response.headers().contains_key(METADATA_READ) && !method.insecure;
+            let needs_confirmation = is_read(method.path)
+                && !response.headers().contains_key(METADATA_READ)
+                && !method.insecure;
             if !needs_confirmation || self.leader.confirm(term).await? == ReadFrom::Leader {
                 return Ok(Outcome::Response(response));
             }
@@ -269,9 +263,7 @@ impl Proxy {
         if method.client_stream {
             let request = Request::from_parts(head, incoming);
             return match link.send(&peer, request, Repeat::Unsafe).await {
-                SendOutcome::Response(response, leader_changed) => {
-                    Ok(self.relay(method, response, leader_changed))
-                }
+                SendOutcome::Response(response, tenure) => Ok(self.relay(method, response, tenure)),
                 SendOutcome::NotDelivered(reason) | SendOutcome::Unknown(reason) => {
                     Err(Status::unavailable(reason))
                 }
@@ -299,9 +291,9 @@ impl Proxy {
                 SendOutcome::Response(response, _) if is_from_non_leader(&response) => {
                     peer.deposed_message()
                 }
-                SendOutcome::Response(response, leader_changed) => {
+                SendOutcome::Response(response, tenure) => {
                     check_engine_support(path, &peer, &response)?;
-                    return Ok(self.relay(method, response, leader_changed));
+                    return Ok(self.relay(method, response, tenure));
                 }
                 SendOutcome::NotDelivered(reason) => reason,
                 SendOutcome::Unknown(reason) if repeat == Repeat::Safe => reason,
@@ -386,9 +378,10 @@ where
             return Either::Left(self.inner.call(request));
         };
 
-        // Even on the leader, reads need their leadership confirmed, and session requests must be
-        // counted in the backlog.
-        if proxy.leader.is_leader() && !is_read(method.path) && !is_session(method.path) {
+        // Even on the leader, a unary call may have to follow a change of leader, and session
+        // requests must be counted in the backlog.
+        let is_stream = !is_read(method.path) && (method.client_stream || method.server_stream);
+        if proxy.leader.is_leader() && is_stream && !is_session(method.path) {
             return Either::Left(self.inner.call(request));
         }
 
@@ -398,10 +391,10 @@ where
         let mut inner = std::mem::replace(&mut self.inner, fresh);
 
         Either::Right(Box::pin(async move {
-            let outcome = if is_read(method.path) {
-                proxy.read_on_leader(method, request, &mut inner).await
-            } else {
+            let outcome = if is_stream {
                 proxy.forward(method, request).await
+            } else {
+                proxy.call_on_leader(method, request, &mut inner).await
             };
             match outcome {
                 Ok(Outcome::Response(response)) => Ok(response),

@@ -49,6 +49,8 @@ struct Received {
 struct Behavior {
     /// Never respond.
     hang: bool,
+    /// Respond only once this is cancelled.
+    until: Option<CancellationToken>,
     /// Send one message and keep the stream open.
     keep_open: bool,
     /// Extra bytes after the message.
@@ -107,6 +109,9 @@ impl Recorder {
         let behavior = self.behavior.lock().clone();
         if behavior.hang {
             std::future::pending::<()>().await;
+        }
+        if let Some(until) = behavior.until {
+            until.cancelled().await;
         }
         if let Some(status) = behavior.error {
             return status.into_http();
@@ -577,14 +582,54 @@ async fn write_with_unknown_outcome_is_not_retried() {
     let mut control = ControlClient::new(channel);
     let call = tokio::spawn(async move { control.update_node(UpdateNodeRequest::default()).await });
     leader.next_request().await;
+    follower.group.put_member(1, &leader.address, false);
     follower.group.become_leader();
-    let failed = call.await.unwrap().unwrap_err();
+    let failed = tokio::time::timeout(crate::runtime::STALL_TIMEOUT, call).await;
+    let failed = failed.expect("a silent leader is given up early");
+    let failed = failed.unwrap().unwrap_err();
     assert_eq!(failed.code(), Code::Unavailable);
     assert!(
         failed.message().contains("UpdateNode is not known"),
         "{failed}"
     );
     assert!(follower.received.try_recv().is_err(), "must not be retried");
+}
+
+#[tokio::test]
+async fn write_gets_the_late_reply_of_a_leader_that_has_handed_over() {
+    let (_cluster, mut leader, follower) = leader_and_follower().await;
+    let reply = CancellationToken::new();
+    leader.behavior.lock().until = Some(reply.clone());
+    let mut control = ControlClient::new(connect::control_channel(&follower.socket));
+    let call = tokio::spawn(async move { control.update_node(UpdateNodeRequest::default()).await });
+    leader.next_request().await;
+
+    follower.group.become_leader();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    reply.cancel();
+    call.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn own_write_of_a_leader_that_hands_over_goes_to_its_successor() {
+    let (_cluster, mut leader, mut follower) = leader_and_follower().await;
+    let reply = CancellationToken::new();
+    let not_proposed = crate::storage::ProposeError::NotLeader.into();
+    *leader.behavior.lock() = Behavior {
+        until: Some(reply.clone()),
+        error: Some(crate::services::server::store_status(not_proposed)),
+        ..Behavior::default()
+    };
+    let mut control = ControlClient::new(connect::control_channel(&leader.socket));
+    let call = tokio::spawn(async move { control.update_node(UpdateNodeRequest::default()).await });
+    leader.next_request().await;
+
+    follower.group.become_leader();
+    leader.group.put_member(2, &follower.address, true);
+    leader.group.set_leader(Some(2));
+    reply.cancel();
+    call.await.unwrap().unwrap();
+    assert_eq!(follower.next_request().await.caller.node_id, "node1");
 }
 
 #[tokio::test]
