@@ -180,6 +180,14 @@ impl Swarmd {
         std::fs::write(self.hold_file(), "").expect("create the hold file");
     }
 
+    /// Waits until a thread has blocked at the failpoint that was passed to [`Swarmd::hold_at`].
+    pub fn wait_held(&self) {
+        let reached = self.hold_file().with_added_extension("reached");
+        super::wait_for("a thread reaches the failpoint", TIMEOUT, || {
+            reached.exists().then_some(()).ok_or(String::new())
+        });
+    }
+
     /// Unblocks the failpoint that was passed to [`Swarmd::hold_at`].
     pub fn release(&self) {
         std::fs::remove_file(self.hold_file()).expect("remove the hold file");

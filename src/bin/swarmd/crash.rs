@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// `POINT:N` sends SIGKILL when the failpoint is reached for the Nth time.
 const KILL_VARIABLE: &str = "SWARM_TEST_KILL_AT";
-/// `POINT:PATH` blocks any thread at the failpoint while the file exists.
+/// `POINT:PATH` blocks any thread at the failpoint while the file exists, and creates
+/// `PATH.reached` when it does.
 const HOLD_VARIABLE: &str = "SWARM_TEST_HOLD_AT";
 /// `POINT:MESSAGE` panics at the failpoint.
 const PANIC_VARIABLE: &str = "SWARM_TEST_PANIC_AT";
@@ -29,6 +30,9 @@ pub fn arm_failpoints() {
     });
     arm_from_env(HOLD_VARIABLE, |file: PathBuf| {
         move || {
+            if file.exists() {
+                let _ = std::fs::write(file.with_added_extension("reached"), "");
+            }
             while file.exists() {
                 std::thread::sleep(POLL_INTERVAL);
             }

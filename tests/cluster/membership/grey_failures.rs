@@ -313,13 +313,12 @@ mod slow {
         // joiner's disk is already slow when it stores its admission.
         lagging.hold_at("snapshot::before_create");
         lagging.spawn();
-        a.wait_line("sending snapshot");
         let (address, token) = (a.remote(), a.token("manager"));
         let mut joiner = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
         joiner.hold_at("join::responded");
         joiner.spawn();
-        a.wait_line("admitted manager");
         let _tracers = [&lagging, &joiner].map(|node| {
+            node.wait_held();
             let tracer = delay_syncs(node);
             node.release();
             tracer
