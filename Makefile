@@ -14,7 +14,7 @@ ALL_TARGETS = $(ALL_TESTS) --benches
 export SWARMD_CONFIG = /dev/null
 
 .PHONY: help demo build check test test-integration lint doc reference
-.PHONY: deps deps-test deps-integration unit bins smoke cluster engine store wire
+.PHONY: deps deps-test deps-integration unit bins smoke cluster engine store wire repeat
 
 help:
 	@echo "make demo         a cluster survives the loss of its leader, its quorum and its disks (no root, no Docker)"
@@ -22,6 +22,7 @@ help:
 	@echo "make check        type-check all code"
 	@echo "make unit T=NAME  build only the unit tests, and run those whose path contains NAME, or that golden script"
 	@echo "                  (likewise: bins, smoke, store, wire, cluster, engine)"
+	@echo "make repeat T=NAME  run those process tests 20 times, as each new or changed one must pass"
 	@echo "make test         the quick tests (no root, no Docker)"
 	@echo "make test-integration  the other tests of CI (as root, installs Docker, PostgreSQL and a registry)"
 	@echo "make lint         formatting, clippy, shellcheck, documentation"
@@ -84,6 +85,14 @@ smoke store wire: deps-test
 
 cluster engine: deps-integration
 	@scripts/test integration --test $@ $(if $(T),--ignore-default-filter $(T)) $(call golden_tests,tests)
+
+# The test programs that start processes, and so sample a race only once in each run.
+PROCESS_TESTS = --test smoke --test cluster --test engine
+RUNS = 20
+
+repeat: deps-integration
+	@test -n "$(T)" || { echo "usage: make repeat T=NAME [RUNS=20]" >&2; exit 2; }
+	@scripts/test integration $(PROCESS_TESTS) --stress-count $(RUNS) --ignore-default-filter $(T)
 
 # The files that start with a shell's shebang or, if they are sourced, a shell directive.
 SHELL_SCRIPTS = $(shell grep -rlE '^.(!.*sh$$| shellcheck shell=)' .ci packaging scripts tests/data)

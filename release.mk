@@ -5,12 +5,13 @@ RELEASE = --release --features jemalloc
 # The binaries that are measured and packaged.
 BINARIES = $(TARGET_DIR)/release
 
-.PHONY: help-all test-slow test-compat soak fuzz mutants churn
+.PHONY: help-all test-repeated test-slow test-compat soak fuzz mutants churn
 .PHONY: bench bench-compare bench-docker-api bench-storage
 .PHONY: lint-workflows audit book check-build release
 
 help-all: help
 	@echo
+	@echo "make test-repeated  the process and Engine tests of CI, three times over on a busy machine (root)"
 	@echo "make test-slow    the slow tests, those with Engines on a newer release (root; downloads it)"
 	@echo "make test-compat  third-party clients, QEMU, and the commands in the guides (root; downloads)"
 	@echo "make soak         the tests that have a count, in full and optimised (root). Its parts:"
@@ -36,6 +37,12 @@ help-all: help
 # A part of a long suite must not be recorded as passed if it skipped a test. Each suite builds
 # first, so that the time limit of a part covers only its tests.
 PARTS = SWARM_TEST_REQUIRE_ALL=1 scripts/parts
+
+# A busy loop competes with the tests for the processors, which widens their races.
+test-repeated: deps-integration
+	$(CARGO) nextest run $(DEV) $(PROCESS_TESTS) --no-run
+	@sh -c 'while :; do :; done' & trap "kill $$!" EXIT; trap 'exit 130' INT TERM HUP; \
+	SWARM_TEST_REQUIRE_ALL=1 scripts/test integration $(PROCESS_TESTS) --stress-count 3 $(T)
 
 # These tests limit a manager's memory, so they need the allocator of the packages.
 MEMORY_TESTS = test(/^(security::(flood|roles)|api::memory)::/)

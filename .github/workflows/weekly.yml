@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [audit, test-slow, test-compat, soak, test-dist]
+        target: [audit, test-repeated, test-slow, test-compat, soak, test-dist]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     # The tests start Docker Engines as root on Debian.
