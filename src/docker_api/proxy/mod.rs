@@ -89,7 +89,19 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
 }
 
 /// Has the Engine look up an image, because only it is configured with private CAs and proxies.
-async fn look_up_digest(
+async fn look_up_digest(backends: &Backends, image: &str, request: Request) -> Result<Response> {
+    let result = forward_lookup(backends, image, request).await;
+    if !result
+        .as_ref()
+        .is_ok_and(|response| response.status().is_success())
+    {
+        backends.api.context.outages.record_failure(image);
+    }
+    result
+}
+
+/// Forwards the lookup of an image, with the cluster's login if the client has sent none.
+async fn forward_lookup(
     backends: &Backends,
     image: &str,
     mut request: Request,
@@ -106,14 +118,5 @@ async fn look_up_digest(
         request.headers_mut().insert(AUTH_HEADER, value);
     }
 
-    let result = match backends.engine.forward(request).await {
-        Ok(response) => upstream::copy_error(response).await,
-        Err(error) => Err(error),
-    };
-    let error = match &result {
-        Ok((_, error)) => error.as_ref(),
-        Err(error) => Some(error),
-    };
-    backends.api.context.outages.record(image, error);
-    result.map(|(response, _)| response)
+    backends.engine.forward(request).await
 }

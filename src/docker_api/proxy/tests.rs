@@ -456,28 +456,19 @@ async fn keeps_digest_after_failed_lookup(pair: &Pair, image: &str) -> bool {
 }
 
 #[tokio::test]
-async fn update_keeps_its_digest_if_the_engine_finds_the_registry_out_of_service() {
+async fn update_keeps_its_digest_after_any_failed_lookup_by_the_engine() {
     let mut pair = Pair::start().await;
-    for (number, (status, message, is_kept)) in [
+    for (number, (status, message)) in [
         (
             500,
             "received unexpected HTTP status: 503 Service Unavailable",
-            true,
         ),
-        (500, "toomanyrequests: too many requests", true),
-        (429, "error from registry: slow down", true),
-        (
-            500,
-            r#"Get "https://r.test/v2/": dial tcp: i/o timeout"#,
-            true,
-        ),
-        (500, "manifest unknown: manifest unknown", false),
-        (
-            500,
-            r#"Head "https://r.test/v2/a": no basic auth credentials"#,
-            false,
-        ),
-        (403, "denied", false),
+        (429, "error from registry: slow down"),
+        (500, "x509: certificate has expired or is not yet valid"),
+        (500, "error parsing HTTP 404 response body"),
+        (404, "manifest unknown: manifest unknown"),
+        (401, "unauthorized"),
+        (403, "denied"),
     ]
     .into_iter()
     .enumerate()
@@ -491,16 +482,19 @@ async fn update_keeps_its_digest_if_the_engine_finds_the_registry_out_of_service
             .clone()
             .router(Some(Upstream::engine(socket)), None);
 
-        let kept = keeps_digest_after_failed_lookup(&pair, "shop:latest").await;
-        assert_eq!(kept, is_kept, "{message}");
+        let image = format!("shop{number}:latest");
+        assert!(
+            keeps_digest_after_failed_lookup(&pair, &image).await,
+            "{message}"
+        );
     }
 }
 
 #[tokio::test]
-async fn update_keeps_its_digest_if_the_manager_finds_the_registry_out_of_service() {
+async fn update_keeps_its_digest_after_any_failed_lookup_by_the_manager() {
     let mut pair = Pair::start().await;
     pair.router = pair.api.clone().router(None, None);
-    for (status, is_kept) in [(503, true), (429, true), (404, false), (401, false)] {
+    for status in [503, 429, 404, 401] {
         let status = http::StatusCode::from_u16(status).unwrap();
         let registry = Router::new().fallback(move || std::future::ready(status));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -508,7 +502,7 @@ async fn update_keeps_its_digest_if_the_manager_finds_the_registry_out_of_servic
         tokio::spawn(axum::serve(listener, registry).into_future());
 
         let kept = keeps_digest_after_failed_lookup(&pair, &image).await;
-        assert_eq!(kept, is_kept, "{status}");
+        assert!(kept, "{status}");
     }
 }
 

@@ -213,18 +213,6 @@ pub(super) fn request(method: Method, uri: &str, body: Body) -> Result<Request> 
     request.map_err(|error| Error::invalid(format!("invalid request: {error}")))
 }
 
-/// Returns a response unchanged, together with its error if its status is not 2xx.
-pub(super) async fn copy_error(response: Response) -> Result<(Response, Option<Error>)> {
-    if response.status().is_success() {
-        return Ok((response, None));
-    }
-
-    let (head, body) = response.into_parts();
-    let body = read_body(body).await?;
-    let error = Error::new(head.status, String::from_utf8_lossy(&body));
-    Ok((Response::from_parts(head, body.into()), Some(error)))
-}
-
 async fn read_body(body: Body) -> Result<Bytes> {
     let bytes = axum::body::to_bytes(body, MAX_JSON_BYTES).await;
     bytes.map_err(|error| Error::unavailable(format!("cannot read response: {error}")))

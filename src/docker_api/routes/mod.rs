@@ -120,9 +120,13 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
         ("GET", ["events"]) => system::events(cx, call),
         ("GET", ["distribution", image @ .., "json"]) => {
             let image = image.join("/");
-            let auth = cx.lookup_credential(&image, call.header("x-registry-auth"))?;
-            let manifest = registry::inspect(&image, &auth).await;
-            cx.outages.record(&image, manifest.as_ref().err());
+            let lookup = async {
+                let auth = cx.lookup_credential(&image, call.header("x-registry-auth"))?;
+                registry::inspect(&image, &auth).await
+            };
+            let manifest = lookup
+                .await
+                .inspect_err(|_| cx.outages.record_failure(&image));
             Ok(json(&manifest?))
         }
 

@@ -289,9 +289,9 @@ async fn pin_image(
 
     let auth = client.lookup_credential(image, auth).unwrap_or_default();
     let manifest = registry::inspect(image, &auth).await;
-    outages.record(image, manifest.as_ref().err());
     let manifest = manifest.unwrap_or_default();
     let Some(digest) = manifest["Descriptor"]["digest"].as_str() else {
+        outages.record_failure(image);
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node \
              will access {image} independently,\npossibly leading to different nodes running \
