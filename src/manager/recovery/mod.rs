@@ -15,7 +15,7 @@ use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::state_dir::StateDir;
-use crate::storage::log::{RESTORED_MARKER, RaftLog};
+use crate::storage::log::{RESTORED_MARKER, RaftLog, WatermarkFile, files_modified_at};
 use crate::storage::open::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::{Store, Table};
 
@@ -96,6 +96,10 @@ impl Preview {
         // The files of a restored backup are new, but its identity has the time of the backup.
         let last_write = if log.marker(RESTORED_MARKER)?.is_some() {
             SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(plan.identity.created_unix_s))
+        } else if WatermarkFile::read(&dir.raft_watermark())
+            .is_ok_and(|it| it.last.index < log.last_index())
+        {
+            files_modified_at(dir)
         } else {
             last_write(dir)
         };

@@ -30,6 +30,7 @@ mod watermark;
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
@@ -751,6 +752,14 @@ impl RaftLog {
         }
     }
 
+    /// Dates the entries that lie beyond the watermark after a crash. The watermark would otherwise
+    /// give them the time of this start. `written_at` comes from [`files_modified_at`].
+    pub(super) fn date_unreported_entries(&mut self, written_at: SystemTime) {
+        if let Some(file) = &mut self.watermark {
+            file.date_entries(self.last.index, written_at);
+        }
+    }
+
     fn watermark_at_end(&self) -> Watermark {
         Watermark {
             last: self.last,
@@ -968,6 +977,18 @@ impl RaftLog {
 
 fn marker_key(name: &str) -> Vec<u8> {
     [key::MARKER, name.as_bytes()].concat()
+}
+
+/// Returns the time at which a file of the log was last modified. If the watermark lags behind the
+/// log, the process died within a second of its last entry, so this is that entry's time.
+pub(crate) fn files_modified_at(dir: &StateDir) -> Option<SystemTime> {
+    let files = std::fs::read_dir(dir.raft_log()).ok()?.flatten();
+    let metadata = files.filter_map(|file| file.metadata().ok());
+    // The lock file is empty, and is created anew by each start.
+    let written = metadata.filter(|metadata| metadata.len() > 0);
+    written
+        .filter_map(|metadata| metadata.modified().ok())
+        .max()
 }
 
 fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {

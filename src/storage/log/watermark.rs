@@ -6,12 +6,16 @@
 //!
 //! The file has two *slots*, each with a watermark, a sequence number and a checksum. Writes
 //! alternate between them, so a torn write leaves the previous value.
+//!
+//! The file's modification time tells operators when the log's last entry was written. A write that
+//! reports no new entry, such as one for a new term, therefore keeps that time.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
+use std::time::SystemTime;
 
 use super::metadata::LogPosition;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
@@ -37,6 +41,8 @@ pub(crate) struct WatermarkFile {
     sequence: u64,
     /// The highest watermark that the file may hold.
     watermark: Watermark,
+    /// The index of the newest entry that is known, and the time at which it was written.
+    newest_entry: (u64, SystemTime),
     /// The thread that writes the slot after `sequence`.
     background_write: Option<JoinHandle<io::Result<()>>>,
 }
@@ -70,7 +76,9 @@ impl WatermarkFile {
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
         let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "both slots are corrupt");
         let (sequence, watermark) = newest.ok_or_else(corrupt).map_err(read_error)?;
+        let modified = file.metadata().and_then(|metadata| metadata.modified());
         Ok(WatermarkFile {
+            newest_entry: (watermark.last.index, modified.map_err(read_error)?),
             path: path.to_owned(),
             file,
             sequence,
@@ -88,6 +96,24 @@ impl WatermarkFile {
         self.watermark
     }
 
+    /// Dates the entries up to `index` that a crash has kept the watermark from reporting.
+    pub(super) fn date_entries(&mut self, index: u64, written_at: SystemTime) {
+        let (known_index, known_time) = self.newest_entry;
+        if index > known_index {
+            self.newest_entry = (index, written_at.max(known_time));
+            set_time(&self.file, Some(self.newest_entry.1));
+        }
+    }
+
+    /// Notes a write of `watermark`. Returns the time that the file must keep, unless that write
+    /// reports a new entry.
+    fn time_to_keep(&mut self, watermark: Watermark) -> Option<SystemTime> {
+        let (known_index, known_time) = self.newest_entry;
+        let kept = (watermark.last.index <= known_index).then_some(known_time);
+        self.newest_entry = (watermark.last.index, kept.unwrap_or_else(SystemTime::now));
+        kept
+    }
+
     /// Durably writes a watermark, unless the file has it already.
     pub(crate) fn write(&mut self, watermark: Watermark) -> Result<(), StateDirError> {
         // This write takes the place of one that has failed in the background.
@@ -95,7 +121,8 @@ impl WatermarkFile {
             return Ok(());
         }
 
-        write_slot(&self.file, self.sequence + 1, watermark)
+        let time = self.time_to_keep(watermark);
+        write_slot(&self.file, self.sequence + 1, watermark, time)
             .map_err(|error| StateDirError::io("write", &self.path, error))?;
         self.sequence += 1;
         self.watermark = watermark;
@@ -124,7 +151,9 @@ impl WatermarkFile {
         let file = self.file.try_clone()?;
         let sequence = self.sequence + 1;
         let thread = thread::Builder::new().name("raft-watermark".into());
-        self.background_write = Some(thread.spawn(move || write_slot(&file, sequence, watermark))?);
+        let time = self.time_to_keep(watermark);
+        let write = move || write_slot(&file, sequence, watermark, time);
+        self.background_write = Some(thread.spawn(write)?);
         self.watermark = watermark;
         Ok(())
     }
@@ -149,10 +178,23 @@ impl Drop for WatermarkFile {
     }
 }
 
-fn write_slot(file: &File, sequence: u64, watermark: Watermark) -> io::Result<()> {
+fn write_slot(
+    file: &File,
+    sequence: u64,
+    watermark: Watermark,
+    time: Option<SystemTime>,
+) -> io::Result<()> {
     let offset = (sequence % 2) * SLOT_BYTES as u64;
     file.write_all_at(&encode(sequence, watermark), offset)?;
+    set_time(file, time);
     file.sync_data()
+}
+
+/// Sets the modification time, if one is given. It only informs, so a failure is ignored.
+fn set_time(file: &File, time: Option<SystemTime>) {
+    if let Some(time) = time {
+        let _ = file.set_modified(time);
+    }
 }
 
 /// Returns the sequence number and value of each slot that is complete and matches its checksum.

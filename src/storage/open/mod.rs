@@ -111,6 +111,7 @@ impl RaftStores {
         options: &RaftStoreOptions,
     ) -> Result<RaftStores, OpenError> {
         debug_assert_eq!(dir.access(), Access::Exclusive);
+        let log_modified_at = super::log::files_modified_at(dir);
         snapshot::clear_incoming(dir)?;
         ballast::require_space(dir, space_needed_to_open(dir)?)?;
         prepare_raft_dir(dir)?;
@@ -155,6 +156,10 @@ impl RaftStores {
             || (log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty())
         {
             log = rewrite_log_files(dir, log, ring, options)?;
+        }
+
+        if let Some(time) = log_modified_at {
+            log.date_unreported_entries(time);
         }
         Ok(RaftStores { db, log, applied })
     }

@@ -294,6 +294,44 @@ fn any_part_that_has_had_an_entry_keeps_the_stores_from_counting_as_empty() {
     }
 }
 
+/// After a split brain, the operator chooses a side by this time.
+#[test]
+fn only_a_new_entry_changes_the_time_of_the_last_write() {
+    use std::time::{Duration, SystemTime};
+
+    let temp = TempDir::new().unwrap();
+    let mark = temp.path().join("raft/MARK");
+    let last_write = || fs::metadata(&mark).unwrap().modified().unwrap();
+    let day = |number: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(number * 86_400);
+    let set_time = |path: &Path, time| fs::File::open(path).unwrap().set_modified(time).unwrap();
+
+    // The process dies before the watermark has reported entry 10.
+    let mut stores = create_member(temp.path(), 9);
+    stores.log.update_watermark().unwrap();
+    append(&mut stores, 10);
+    drop(stores);
+    set_time(&mark, day(1));
+    for file in fs::read_dir(temp.path().join("raft/log")).unwrap() {
+        set_time(&file.unwrap().path(), day(2));
+    }
+
+    for term in [2, 3] {
+        let mut stores = open(temp.path(), &options()).unwrap();
+        assert_eq!(last_write(), day(2));
+        stores.log.update_watermark_in_background().unwrap();
+        let mut hard_state = stores.log.hard_state();
+        hard_state.term = term;
+        stores.log.append(&[], Some(&hard_state)).unwrap();
+        stores.log.close().unwrap();
+        assert_eq!(last_write(), day(2));
+    }
+
+    let mut stores = open(temp.path(), &options()).unwrap();
+    stores.log.append(&[entry(11)], None).unwrap();
+    stores.log.update_watermark().unwrap();
+    assert!(last_write() > day(3));
+}
+
 /// Dropping a torn write is safe, because it was never acknowledged.
 #[test]
 fn torn_last_write_is_dropped() {
