@@ -156,6 +156,11 @@ pub(crate) fn is_ingress(network: &Network) -> bool {
         || (name(network) == INGRESS_NAME && label(network, LEGACY_INGRESS_LABEL).is_some())
 }
 
+/// Returns whether Engines take `name` for a network mode, and so refuse a network with it.
+pub(crate) fn is_mode_name(name: &str) -> bool {
+    matches!(name, "none" | "default" | "container")
+}
+
 /// Returns whether the network is the predefined `bridge` or `host` network.
 pub(crate) fn is_predefined(network: &Network) -> bool {
     label(network, PREDEFINED_LABEL) == Some("true")

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use super::response::{array, created, json, no_content};
 use crate::api::list::ListRequest as _;
 use crate::api::naming::STACK_LABEL;
-use crate::api::network::{attachments, is_ingress, is_predefined, status_request};
+use crate::api::network::{attachments, is_ingress, is_mode_name, is_predefined, status_request};
 use crate::api::time;
 use crate::api::types::*;
 use crate::docker_api::client::Client;
@@ -174,7 +174,7 @@ pub(crate) async fn create(client: Result<Client>, call: &Call) -> Result<Respon
             return Err(Error::new(StatusCode::CONFLICT, message));
         }
     }
-    if matches!(name.as_str(), "none" | "default") {
+    if is_mode_name(&name) {
         return Err(Error::forbidden(format!(
             "operation is not permitted on predefined {name} network "
         )));

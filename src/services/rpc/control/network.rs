@@ -198,6 +198,12 @@ pub(super) fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
 
     let annotations = spec.annotations();
     validate::dns_name(&annotations.name)?;
+    if network::is_mode_name(&annotations.name) {
+        return Err(ControlError::PermissionDenied(format!(
+            "cannot create network {}: Engines reserve that name; choose another",
+            annotations.name
+        )));
+    }
     if annotations.labels.contains_key(PREDEFINED_LABEL) {
         return Err(ControlError::PermissionDenied(format!(
             "label {PREDEFINED_LABEL} is reserved for predefined networks"

@@ -97,6 +97,16 @@ async fn create_rejects_invalid_specs() {
 }
 
 #[tokio::test]
+async fn create_refuses_the_names_that_engines_reserve() {
+    let env = Fixture::new();
+    for name in ["container", "default", "none"] {
+        let result = status_text(&create(&env, spec(name)).await);
+        assert!(result.contains("Engines reserve that name"), "{result}");
+    }
+    assert_eq!(status_text(&create(&env, spec("containers")).await), "OK");
+}
+
+#[tokio::test]
 async fn create_validates_subnets() {
     let env = Fixture::new();
     for (subnet, range, gateway, expected) in [
