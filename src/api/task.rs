@@ -328,7 +328,23 @@ pub(crate) fn is_missing_image(error: &str) -> bool {
 
 /// Returns whether a node's error means that one of the node's disks is full.
 pub(crate) fn is_full_disk(error: &str) -> bool {
-    error.contains(FULL_DISK) || begins_with(error, "failed to extract layer")
+    error.contains(FULL_DISK) || error.contains("disk quota exceeded")
+}
+
+/// Returns the part of a node's error which shows that a layer of the image arrived incomplete, or
+/// could not be unpacked. The caller must check for a [full disk](is_full_disk) first.
+pub(crate) fn broken_layer(error: &str) -> Option<&'static str> {
+    const LAYER_ERRORS: [&str; 4] = [
+        "short read",
+        "failed to extract layer",
+        "failed to register layer",
+        "filesystem layer verification failed",
+    ];
+
+    // Another error of a pull may wrap these.
+    let is_pull = is_missing_image(error);
+    let is_found = |part: &&str| begins_with(error, part) || (is_pull && error.contains(part));
+    LAYER_ERRORS.into_iter().find(is_found)
 }
 
 /// Returns true if an error begins with `start`, perhaps after a class of errors. containerd puts

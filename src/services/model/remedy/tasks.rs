@@ -80,6 +80,11 @@ pub enum TaskRemedy {
     )]
     CheckImage,
     #[strum(
+        to_string = "a layer of the image arrived incomplete or could not be unpacked; check the \
+                     node's link to the registry, and push the image again if no node can pull it"
+    )]
+    CheckLayer,
+    #[strum(
         to_string = "a disk of the node is full; free space there, for example with `docker image \
                      prune --all` (a new Engine 29 keeps images in /var/lib/containerd)"
     )]
@@ -149,6 +154,9 @@ impl TaskRemedy {
         if is_full_disk(error) {
             return Some(TaskRemedy::FreeDisk);
         }
+        if crate::api::task::broken_layer(error).is_some() {
+            return Some(TaskRemedy::CheckLayer);
+        }
         is_missing_image(error).then_some(TaskRemedy::CheckImage)
     }
 }
@@ -192,6 +200,18 @@ mod tests {
             "failed to register layer: write /bin/sh: no space left on device",
         ];
         assert_remedy(&errors, Some(TaskRemedy::FreeDisk));
+    }
+
+    #[test]
+    fn broken_layer_is_no_full_disk() {
+        let errors = [
+            "short read: expected 3623807 bytes but got 1024: unexpected EOF",
+            "failed to copy: short read: expected 9 bytes but got 0: unexpected EOF",
+            "failed to extract layer sha256:0a: unexpected EOF",
+            "failed to extract layer (application/x sha256:0a): lchown /a: invalid argument",
+            "failed to register layer: archive/tar: invalid tar header",
+        ];
+        assert_remedy(&errors, Some(TaskRemedy::CheckLayer));
     }
 
     #[test]

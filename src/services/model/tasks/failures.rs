@@ -133,7 +133,8 @@ pub(crate) fn public_part(error: &str) -> Option<&str> {
     if task::is_full_disk(error) {
         return Some(task::FULL_DISK);
     }
-    task::is_missing_image(error).then_some(task::MISSING_IMAGE)
+    task::broken_layer(error)
+        .or_else(|| task::is_missing_image(error).then_some(task::MISSING_IMAGE))
 }
 
 /// Returns true if the task [`seems_finished`], and is known to be a one-off command or a job.
