@@ -178,11 +178,16 @@ groups:
         for: 1m
         annotations:
           summary: Job {{ $labels.subject }} runs on another node than the data that it mounts
-      - alert: SwarmVolumeShared
-        expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_shared"})
+      - alert: SwarmDatabaseShared
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="database_shared"})
         for: 1m
         annotations:
-          summary: Updates of {{ $labels.subject }} run two tasks on one volume
+          summary: The database of {{ $labels.subject }} has a second server on its files
+      - alert: SwarmDatabaseAnonymous
+        expr: max by (job, severity, subject) (swarm_doctor_finding{check="database_anonymous"})
+        for: 1h
+        annotations:
+          summary: Each restart of {{ $labels.subject }} empties its database
       - alert: SwarmVolumeUnprotected
         expr: max by (job, severity, subject) (swarm_doctor_finding{check="volume_unprotected"})
         for: 1h

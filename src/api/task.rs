@@ -18,7 +18,7 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
-    Mount, Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, mount, node_status,
+    Node, Resources, Service, Task, TaskSpec, TaskState, TaskStatus, node_status,
 };
 use crate::api::{defaults, time};
 
@@ -105,28 +105,9 @@ pub fn is_completed_job_task(task: &Task) -> bool {
 ///
 /// A down node, a timer or the removal of its service says nothing about a container. The only
 /// terminal state that a manager gives an assigned task is ORPHANED: when its node is removed or,
-/// unless the task [`writes_to_mount`], has been down for a day.
+/// unless the task writes to a mount, has been down for a day.
 pub fn has_stopped(task: &Task) -> bool {
     is_terminal(task) || observed_state(task) < ASSIGNED
-}
-
-/// Returns true if a container can store data in this mount that outlives its task. Stack files
-/// often mount the Docker socket or the time zone without `:ro`, but neither holds data.
-pub(crate) fn holds_data(mount: &Mount) -> bool {
-    let source = mount.source.as_str();
-    let is_host_facility = mount.r#type() == mount::Type::Bind
-        && (source.ends_with(".sock") || matches!(source, "/etc/localtime" | "/etc/timezone"));
-    !mount.readonly && !source.is_empty() && !is_host_facility
-}
-
-/// Returns true if the task has a mount that [`holds_data`], which a successor on its node would
-/// share. While that node exists, such a task is neither orphaned nor deleted until it
-/// [`has_stopped`]: an agent does not report on a task that is no longer assigned to it.
-///
-/// Every cluster mount counts, since an Engine ignores its `readonly`.
-pub(crate) fn writes_to_mount(task: &Task) -> bool {
-    let mut mounts = task.spec().container().mounts.iter();
-    mounts.any(|mount| mount.r#type() == mount::Type::Cluster || holds_data(mount))
 }
 
 /// Returns true if the scheduler has assigned the task. A global task has a node ID before that.

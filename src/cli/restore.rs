@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::output::{sanitize, table};
 use super::units::age;
 use crate::api::admin::RestoreReport;
+use crate::api::naming::is_directory;
 use crate::api::time;
 use crate::cells;
 use crate::services::model::remedy::{Rejoin, TaskRemedy};
@@ -127,7 +128,12 @@ pub fn awaited_volumes(report: &RestoreReport) -> String {
     let (unused, used): (Vec<_>, Vec<_>) = volumes.partition(|volume| volume.service.is_empty());
     for volume in used.iter().take(VOLUMES_MAX) {
         lines.push(format!(
-            "Volume {} of service {} {} on node {}. No task that mounts it starts:",
+            "{} {} of service {} {} on node {}. No task that mounts it starts:",
+            if is_directory(&volume.name) {
+                "Directory"
+            } else {
+                "Volume"
+            },
             volume.name,
             volume.service,
             volume.condition(),

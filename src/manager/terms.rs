@@ -19,7 +19,7 @@ use crate::runtime::{Backoff, blocking};
 use crate::services::bootstrap::{self, BootstrapConfig};
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::{LeaderService, Term, TermEnd, run_term};
-use crate::services::model::volumes::shares;
+use crate::services::model::volumes::{claims, shares};
 use crate::services::server::health::Liveness;
 use crate::storage::Store;
 use crate::storage::external::network;
@@ -143,6 +143,8 @@ impl LeaderTermContext {
             let recorded = shares::record_all(&self.store, shares::THIS_HOST);
             recorded.await.map_err(|error| error.to_string())?;
         }
+        let recorded = claims::record_all(&self.store);
+        recorded.await.map_err(|error| error.to_string())?;
 
         // A new cluster keeps its CA key in a file until the cluster object is stored.
         if let Err(error) = remove_pending_ca_key(&self.state_dir) {

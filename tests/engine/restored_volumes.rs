@@ -188,3 +188,38 @@ fn copied_volume_with_a_device_needs_no_files_of_its_own() {
     );
     new.swarmd().assert_no_warning();
 }
+
+/// Provisioning often creates a database's directory, so its existence proves nothing.
+#[test]
+fn service_waits_for_a_directory_that_is_empty() {
+    if !engine_available() {
+        return;
+    }
+    let temp = tempfile::tempdir_in("/var/tmp").unwrap();
+    let dir = temp.path().display();
+    let lan = Lan::new();
+    let mut old = Machine::start(&lan, Setup::Pair);
+    old.sh(&format!(
+        "docker swarm init; cd {dir}; mkdir copied empty; echo rows >copied/table"
+    ));
+    for name in ["copied", "empty"] {
+        old.create_service(
+            name,
+            &format!("--mount type=bind,src={dir}/{name},dst=/data"),
+        );
+    }
+    old.wait_output("docker service ls | grep -c 1/1", "2");
+    let backup = old.sh(BACK_UP);
+    old.power_off();
+
+    let mut new = Machine::start(&lan, Setup::Pair);
+    restore(&mut new, &backup);
+    let report = new.sh("swarmctl cluster recover --yes");
+    let accept = format!("swarmctl volume accept {dir}/empty");
+    assert_contains(&report, &format!("`{accept}`"));
+    new.wait_output(PREPARED, "copied");
+
+    new.assert_fails(&accept, "without data");
+    new.sh(&format!("echo rows >{dir}/empty/table; {accept}"));
+    new.wait_output(PREPARED, "copied empty");
+}

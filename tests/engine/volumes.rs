@@ -99,7 +99,7 @@ fn homes_follow_the_volumes_of_a_paired_engine() {
     host.wait_output(SORTED_STATES, "Down Ready");
     host.sh("docker service scale -d lost=1");
     host.wait_output(
-        "docker service ps --no-trunc lost | grep -c 'waiting for volume lost'",
+        "docker service ps --no-trunc lost | grep -c 'waits for volume lost, which is absent'",
         "1",
     );
 
@@ -173,7 +173,7 @@ fn database_in_a_host_directory_keeps_its_node_and_has_one_writer() {
     // A rename without --prune is refused.
     manager.assert_fails(
         &deploy("postgres", 2),
-        "service shop_db runs the same program",
+        "service shop_db runs a database on directory",
     );
 
     // A constraint on the role is no pin: the old task runs on.
@@ -208,9 +208,96 @@ fn options_for_a_volume_with_a_home_are_refused_until_it_is_released() {
 
     // The remedy works as printed.
     machine.sh("docker service scale -d db=0");
-    machine.wait_output("docker volume rm data", "data");
-    machine.sh(error.rsplit('`').nth(1).unwrap());
+    machine.wait_output("docker ps -q", "");
+    for command in error.split('`').skip(1).step_by(2) {
+        machine.sh(command);
+    }
     machine.sh(&update);
+}
+
+#[test]
+fn prune_spares_the_home_of_a_service() {
+    if !engine_available() {
+        return;
+    }
+    let machine = Machine::start(&Lan::new(), Setup::Pair);
+    machine.sh("docker swarm init");
+    machine.create_service("db", "--mount src=data,dst=/data");
+    machine.create_service(
+        "cache",
+        "--mount src=cache,dst=/data --label swarmmanager.volume-affinity=prefer",
+    );
+    machine.create_service("agent", "--mode global --mount src=agent,dst=/data");
+    machine.wait_output("docker ps -q | wc -l", "3");
+    machine.sh("docker node update --availability drain host1");
+    machine.wait_output("docker container prune -f >/dev/null; docker ps -aq", "");
+
+    // Before version 1.42 of the API, every prune takes the named volumes.
+    let refusal = "would delete volumes agent, data with the data of service agent and service db";
+    machine.assert_fails("docker volume prune -af", refusal);
+    machine.assert_fails("DOCKER_API_VERSION=1.41 docker volume prune -f", refusal);
+
+    // A prune that would not take that volume works, and so does one after the service has gone.
+    machine.sh("docker volume create --label scratch other; docker volume prune -f");
+    machine.sh("docker volume prune -af --filter label=scratch");
+    assert_eq!(
+        machine.sh("docker volume ls -q | xargs"),
+        "agent cache data"
+    );
+    machine.sh("docker service rm db agent; docker volume prune -af");
+    assert_eq!(machine.sh("docker volume ls -q"), "");
+}
+
+#[test]
+fn host_that_stands_in_for_another_is_looked_at_first() {
+    const RUNNING: &str = "docker ps --format {{.Names}} | cut -d. -f1 | sort | xargs";
+    if !engine_available() {
+        return;
+    }
+    let temp = tempfile::tempdir_in("/var/tmp").unwrap();
+    let dir = temp.path().display();
+    let lan = Lan::new();
+    let [first, mut second] = [(); 2].map(|()| Machine::start(&lan, Setup::Pair));
+    first.sh("docker swarm init --advertise-addr 192.0.2.1");
+    second.join(&first, "manager");
+    first.wait_output("swarmctl cluster status | grep -c '2 of 2 reachable'", "1");
+
+    // Both services are pinned to the second manager, which leaves and joins again with its disks.
+    let pin = "--network host --constraint node.hostname==host2";
+    first.sh(&format!("echo rows >{dir}/table"));
+    first.create_service("db", &format!("{pin} --mount src=data,dst=/data"));
+    first.create_service(
+        "files",
+        &format!("{pin} --mount type=bind,src={dir},dst=/data"),
+    );
+    second.wait_output(RUNNING, "db files");
+    second.sh("docker exec $(docker ps -qf name=^db) touch /data/table");
+    second.sh("docker swarm leave --force");
+    second.wait_output(RUNNING, "");
+    second.join(&first, "manager");
+    second.wait_output(RUNNING, "db files");
+    second.sh("docker exec $(docker ps -qf name=^db) test -e /data/table");
+
+    // The first manager replaces it. Its directory is empty, and it lacks the volume.
+    first.sh("for it in db files; do docker service update -d --no-resolve-image --constraint-rm node.hostname==host2 $it; done");
+    let id = second.sh("docker info -f {{.Swarm.NodeID}}");
+    first.sh(&format!("swarmctl node demote --wait {id}"));
+    second.power_off();
+    first.sh(&format!("docker node rm --force {id}; rm {dir}/table"));
+    let error = first
+        .try_sh(&format!("swarmctl node replace {id} host1"))
+        .unwrap_err();
+    assert_contains(&error, "Volume data of service db is absent or empty");
+    assert_contains(
+        &error,
+        &format!("Directory {dir} of service files is absent or empty"),
+    );
+    assert_eq!(first.sh("docker ps -aq"), "");
+
+    first.sh(&format!(
+        "echo rows >{dir}/table; swarmctl volume accept {dir}/"
+    ));
+    first.wait_output(RUNNING, "files");
 }
 
 mod slow {

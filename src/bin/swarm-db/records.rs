@@ -53,6 +53,17 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
         }
         T::ClusterVolume => attachments_text(&read(row)?),
         T::CredentialVersion => read::<CredentialVersion>(row)?.registry,
+        T::DatabaseClaim => {
+            let claim: DatabaseClaim = read(row)?;
+            claim.files.trim_start().clone_into(&mut line.name);
+            format!("held by {}", claim.task_ids.join(", "))
+        }
+        T::VolumeDevice => {
+            let device: VolumeDevice = read(row)?;
+            line.name = device.name;
+            device.digest
+        }
+        T::EngineHost => format!("daemon {}", read::<EngineHost>(row)?.daemon_id),
         T::Drain => "since ".to_owned() + &time(read::<NodeDrain>(row)?.started_unix_seconds),
         T::DrainStatus => read::<DrainStatus>(row)?
             .state()

@@ -29,13 +29,13 @@ const CLUSTER_COLUMNS: [&str; 6] = [
 pub enum Command {
     /// List the nodes on which replicas have used local volumes or host directories, and the cluster volumes
     Ls,
-    /// Let tasks use a volume that was absent or empty when a backup was restored
+    /// Let tasks use a volume or directory that was absent or empty on a restored or replaced host
     ///
-    /// Run this once the volume's files have been copied completely. The restored host checks that
+    /// Run this once the volume's files have been copied completely. The host checks that
     /// the volume is no longer empty, and the tasks that wait for it then start.
     #[command(after_help = "Example:\n  swarmctl volume accept shop_data")]
     Accept {
-        /// Names of the volumes
+        /// Names of volumes, or paths of host directories
         #[arg(required = true)]
         volumes: Vec<String>,
         /// Start the tasks even without the data

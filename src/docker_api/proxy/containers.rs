@@ -14,9 +14,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::upstream::Upstream;
+use crate::api::types::Mount;
 use crate::docker_api::request::Call;
 use crate::docker_api::{Error, Result};
-use crate::services::model::volumes::directories::holds_user_data;
+use crate::services::model::volumes::class::DataMount;
 
 /// Forwards a request for `action`, unless a container that writes to a volume could then outlive
 /// its task.
@@ -82,7 +83,14 @@ fn has_data(mount: &Value) -> bool {
         Some("volume") => !source.is_empty(),
         // An Engine binds a cluster volume from its plugin's directory.
         _ if source.contains("/propagated-mount/") => true,
-        Some("bind") => holds_user_data(source, mount["Target"].as_str().unwrap_or_default()),
+        Some("bind") => {
+            let bind = Mount {
+                source: source.to_owned(),
+                target: mount["Target"].as_str().unwrap_or_default().to_owned(),
+                ..Mount::default()
+            };
+            DataMount::of(&bind).is_some_and(|it| it.is_written())
+        }
         _ => false,
     }
 }

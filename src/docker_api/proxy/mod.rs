@@ -11,6 +11,7 @@ pub(crate) mod data_root;
 pub mod engine_config;
 mod events;
 mod networks;
+mod prune;
 pub(crate) mod standalone;
 mod system;
 pub(super) mod table;
@@ -84,6 +85,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
             networks::route(backends, &rest, request).await
         }
         Route::Volumes(rest) => volumes::route(backends, &rest, request).await,
+        Route::VolumePrune => prune::route(backends, request).await,
         Route::Networks(_) | Route::Engine => backends.engine.forward(request).await,
     }
 }

@@ -16,6 +16,7 @@ use futures::{StreamExt as _, stream};
 use http::{HeaderValue, Method};
 use tokio_util::sync::CancellationToken;
 
+use super::prune;
 use super::table::Route;
 use super::upstream::{self, Upstream};
 use super::volumes::{self, Wanted};
@@ -163,6 +164,7 @@ impl Proxy {
                 },
                 _ => self.engine.forward(request).await,
             },
+            Route::VolumePrune => prune::guard(&self.engine, request, async |_| Err(error)).await,
             Route::Engine
             | Route::ContainerChange(..)
             | Route::DigestLookup(_)

@@ -17,12 +17,14 @@ const ENGINE_EVENTS: &[&str] = &[
     "volume",
 ];
 
-/// The server of a request. All routes but the first three combine the answers of both.
+/// The server of a request. All routes but the first four combine the answers of both.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     Engine,
     /// `/containers/{0}/{1}`, which the Engine serves after a check.
     ContainerChange(String, String),
+    /// `/volumes/prune`, likewise.
+    VolumePrune,
     Swarm,
     /// A swarm route whose body may name the Engine's networks.
     ServiceWrite,
@@ -66,6 +68,7 @@ impl Route {
                 }
                 _ => Route::Engine,
             },
+            ("POST", "volumes", "prune") => Route::VolumePrune,
             ("PUT", "volumes", _) => Route::Swarm,
             ("GET" | "DELETE", "volumes", _) | ("POST", "volumes", "create") => {
                 Route::Volumes(rest.to_owned())
@@ -116,7 +119,7 @@ mod tests {
             ("POST", "/networks/a/connect", Route::Engine),
             ("PUT", "/volumes/a", Route::Swarm),
             ("DELETE", "/volumes/a", Route::Volumes("a".into())),
-            ("POST", "/volumes/prune", Route::Engine),
+            ("POST", "/volumes/prune", Route::VolumePrune),
         ] {
             let route = Route::of(&method.parse().unwrap(), &uri.parse().unwrap());
             assert_eq!(route, expected, "{method} {uri}");

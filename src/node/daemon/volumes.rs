@@ -1,5 +1,5 @@
-//! The check of this host's volumes after a restore. The leader says which volumes to look at; see
-//! [`awaited`](crate::services::model::volumes::awaited).
+//! The check of this host's volumes and directories, when it stands in for another host. The leader
+//! says which to look at; see [`awaited`](crate::services::model::volumes::awaited).
 
 use std::fs;
 use std::io;
@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use crate::api::admin::awaited_volume::State;
 use crate::api::admin::restore_client::RestoreClient;
 use crate::api::admin::{AwaitedVolume, CheckVolumesRequest, CheckVolumesResponse, VolumeCheck};
+use crate::api::naming::is_directory;
 use crate::docker_api::proxy::Upstream;
 use crate::node::control::RPC_TIMEOUT;
 use crate::runtime::Progress;
@@ -25,6 +26,8 @@ use crate::storage::external::workers::Workers;
 
 /// The interval at which a host with missing volumes asks whether an operator has accepted one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which any other host asks whether it has replaced a node.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of directories beyond which a volume counts as having data, although no file was seen yet.
 const DIRECTORIES_MAX: usize = 10_000;
 
@@ -44,16 +47,19 @@ pub(super) struct VolumeChecker {
 }
 
 impl VolumeChecker {
-    /// Checks the volumes as they become due, until none is awaited on this host.
-    pub(super) async fn run(&self) {
+    /// Checks the volumes as they become due.
+    pub(super) async fn run(&self) -> ! {
         loop {
-            match self.check_due().await {
-                Ok(response) if !response.is_any_awaited => return,
-                Ok(_) => {}
+            let interval = match self.check_due().await {
+                Ok(response) if !response.is_any_awaited => IDLE_INTERVAL,
+                Ok(_) => POLL_INTERVAL,
                 // The next pairing reports a lasting failure of the Engine or the leader.
-                Err(error) => tracing::debug!(%error, "cannot check the awaited volumes"),
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+                Err(error) => {
+                    tracing::debug!(%error, "cannot check the awaited volumes");
+                    POLL_INTERVAL
+                }
+            };
+            tokio::time::sleep(interval).await;
         }
     }
 
@@ -85,6 +91,10 @@ impl VolumeChecker {
 
     /// Looks at one volume. A volume that cannot be examined counts as missing.
     async fn check(self, volume: AwaitedVolume) -> VolumeCheck {
+        if is_directory(&volume.name) {
+            return check_directory(volume).await;
+        }
+
         let path = self
             .data_root
             .join(format!("volumes/{}/_data", volume.name));
@@ -201,6 +211,21 @@ impl VolumeChecker {
     }
 }
 
+/// Looks at the source of a bind mount, which may also be a single file. An empty directory is no data
+/// even on the host that had it: provisioning creates one, and so does a disk that is not mounted.
+async fn check_directory(volume: AwaitedVolume) -> VolumeCheck {
+    let has_data = |path: &Path| match path.metadata()? {
+        file if !file.is_dir() => Ok(!file.is_file() || file.len() > 0),
+        _ => search_for_file(path, &[]),
+    };
+    let found = WORKERS.access(Path::new(&volume.name), has_data).await;
+    VolumeCheck {
+        has_data: found.unwrap_or(false),
+        path: volume.name.clone(),
+        volume: Some(volume),
+    }
+}
+
 /// Returns whether a volume has a name as the Engine generates them.
 pub(super) fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -242,15 +267,14 @@ fn bind_source(stored: &Value) -> Option<PathBuf> {
 /// An aborted `rsync` leaves only directories. A copy that has gone one level too deep, as into
 /// `_data/_data`, does not count either, because a database would not find it and start afresh.
 async fn has_files(path: &Path, name: &str) -> io::Result<bool> {
-    let name = name.to_owned();
+    let misplaced = [path.join("_data"), path.join(name).join("_data")];
     WORKERS
-        .access(path, move |path| search_for_file(path, &name))
+        .access(path, move |path| search_for_file(path, &misplaced))
         .await
 }
 
-/// Does the search of [`has_files`]. Blocks.
-fn search_for_file(path: &Path, name: &str) -> io::Result<bool> {
-    let misplaced = [path.join("_data"), path.join(name).join("_data")];
+/// Returns true if a directory has a file at any depth, outside those in `misplaced`. Blocks.
+fn search_for_file(path: &Path, misplaced: &[PathBuf]) -> io::Result<bool> {
     let mut unread = vec![path.to_owned()];
     let mut directory_count = 0;
     while let Some(directory) = unread.pop() {

@@ -7,9 +7,10 @@ use super::changes::list;
 use super::journal::serves;
 use crate::api::admin::{DataLeft, ServicePlan};
 use crate::api::naming::{is_directory, node_display_name};
-use crate::api::types::{Node, Service, Task, TaskSpec, mount};
+use crate::api::types::{Node, Service, ServiceSpec, Task, mount};
+use crate::services::model::volumes::class::DataUse;
 use crate::services::model::volumes::copy::home_of;
-use crate::services::model::volumes::spec::{Replica, data_mounts};
+use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -29,7 +30,7 @@ pub(super) fn describe(
     if let Some(old) = before.get::<Service>(service_id)?
         && let Some(new) = after.get::<Service>(service_id)?
     {
-        let moves = changed_targets(old.spec().task(), new.spec().task());
+        let moves = changed_targets(old.spec(), new.spec());
         if !moves.is_empty() {
             plan.warnings
                 .push(format!("must look for its data {}", list(moves)));
@@ -49,15 +50,15 @@ pub(super) fn describe(
 
 /// Returns a phrase for each volume or directory with data that `new` mounts only at another path.
 /// A database that still uses the old path would start empty, and write into its container.
-fn changed_targets(old: &TaskSpec, new: &TaskSpec) -> Vec<String> {
+fn changed_targets(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     let mut new_targets: BTreeMap<&str, BTreeSet<&Path>> = BTreeMap::new();
-    for mount in &new.container().mounts {
+    for mount in &new.task().container().mounts {
         let targets = new_targets.entry(mount.source.as_str()).or_default();
         targets.insert(Path::new(&mount.target));
     }
 
     let mut phrases = Vec::new();
-    for mount in data_mounts(old) {
+    for mount in DataUse::of(old).written().map(|it| it.mount) {
         if let Some(targets) = new_targets.get(mount.source.as_str())
             && !targets.contains(&Path::new(&mount.target))
             && let Some(target) = targets.first()
@@ -178,9 +179,8 @@ fn places(view: &ReadTx, service_id: &str) -> Result<BTreeMap<Place, u64>, Store
     let name = &service.spec().annotations().name;
     for volume in stored::of_service(view, name)? {
         if let Some(copy) = home_of(&stored::copies_of(&volume, name))
-            && policy.is_local(&volume.name)
             && Replica::of_service(&service, volume.slot)
-                .is_some_and(|replica| replica.writes(&volume.name))
+                .is_some_and(|replica| replica.keeps(&volume.name, &policy))
         {
             places.insert((volume.name.clone(), copy.node_id.clone()), volume.slot);
         }

@@ -60,7 +60,6 @@ use crate::services::model::facts::start_delay;
 use crate::services::model::rollout::dependencies::RESTART_WAIT_MAX;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::{budget, drain, restore};
-use crate::services::rpc::control::service::twins;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::dispatcher::{NodeUpdate, Write};
 use crate::storage::{
@@ -260,10 +259,7 @@ impl PlanRunner {
 
         let mut plan = PlanReport::default();
         match action.kind.as_ref().ok_or(PlanError::UnknownAction)? {
-            Kind::Deploy(_) => {
-                plan.warnings = self.twin_warnings(&requested)?;
-                self.wait_for_rest().await?;
-            }
+            Kind::Deploy(_) => self.wait_for_rest().await?,
             Kind::Drain(request) => {
                 plan.refusal = self.drain(request).await?.unwrap_or_default();
             }
@@ -284,19 +280,6 @@ impl PlanRunner {
             action.show_values,
         )?;
         Ok(plan)
-    }
-
-    /// Warns of each service that a deploy has created, and that is a second writer to some data.
-    fn twin_warnings(&self, requested: &ReadTx) -> Result<Vec<String>, StoreError> {
-        let before = &self.baseline.view;
-        let mut warnings = Vec::new();
-        for service in requested.find::<Service>(By::All)? {
-            if before.get::<Service>(&service.id)?.is_none() {
-                let twin = twins::find(requested, before, &service)?;
-                warnings.extend(twin.map(|twin| twin.warning()));
-            }
-        }
-        Ok(warnings)
     }
 
     fn view(&self) -> ReadTx {

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use prost::Message;
 
+use crate::api::time;
 use crate::api::types::{Node, Task, TaskState, TaskStatus};
-use crate::api::{task, time};
 use crate::runtime::blocking;
 use crate::services::model::facts::StopReason;
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
 /// Limits on the tasks that are orphaned in the node's removal transaction, and on its size with
@@ -95,8 +96,7 @@ pub(crate) async fn orphan_with_retries(store: &Store, node_id: &str) -> Result<
 /// its reports. This is the only case in which an observed state decreases.
 pub(crate) fn await_reports_again(tx: &mut Tx, node_id: &str) -> Result<(), StoreError> {
     let mut tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
-    tasks
-        .retain(|task| task.status().state() == TaskState::Orphaned && task::writes_to_mount(task));
+    tasks.retain(|task| task.status().state() == TaskState::Orphaned && writes_to_mount(task));
 
     for task in tasks.iter().take(INLINE_TASKS_MAX) {
         if tx.request_bytes() + task.encoded_len() > INLINE_BYTES_MAX {

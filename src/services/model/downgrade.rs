@@ -4,15 +4,16 @@
 //! That version opens the data of this one, so going back needs no restore. But it skips the
 //! records that it does not know, and refuses a service spec with a label that it does not know.
 
-use crate::api::labels::{AFFINITY_LABEL, PREFIX};
-use crate::api::naming::{is_directory, node_display_name};
+use crate::api::labels::PREFIX;
+use crate::api::naming::node_display_name;
 use crate::api::task;
 use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, Node, Service};
-use crate::services::model::remedy::IN_STACK_FILE;
+use crate::services::model::remedy::{IN_STACK_FILE, Remedy};
+use crate::services::model::volumes::class::{Affinity, DataUse};
 use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::decision::Home;
-use crate::services::model::volumes::spec::{Affinity, Replica, is_database, names_node};
+use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::stored;
 use crate::storage::{By, ReadTx, StoreError};
 
@@ -49,60 +50,72 @@ fn data_obstacles(view: &ReadTx, service: &Service) -> Result<Vec<String>, Store
     let spec = service.spec();
     let name = &spec.annotations().name;
     let policy = stored::policy(view, service)?;
+    let Some(first) = Replica::of_service(service, 1) else {
+        return Ok(found);
+    };
 
-    // That version honours the label `require`, but knows no database servers.
-    let orders = [spec.update().order(), spec.rollback().order()];
-    if policy.label.is_none() && is_database(spec) && orders.contains(&UpdateOrder::StartFirst) {
-        found.push(format!(
-            "service {name} would start a second database server on its data in an update; run \
-             `docker service update --update-order stop-first --rollback-order stop-first \
-             {name}`{IN_STACK_FILE}"
-        ));
+    // That version has no claims, and lets a database with `prefer` or with several replicas start first.
+    if first.database(&policy).is_some() {
+        let orders = [spec.update().order(), spec.rollback().order()];
+        let is_plain = policy.label.is_none() && task::replicas(service) <= 1;
+        if !is_plain
+            && policy.label != Some(Affinity::Require)
+            && orders.contains(&UpdateOrder::StartFirst)
+        {
+            let remedy = Remedy::StopFirst {
+                service: name.clone(),
+            };
+            found.push(format!(
+                "service {name} would start a second database server on its data in an update; {remedy}"
+            ));
+        }
+        if first.shared_files(&policy).is_some()
+            && policy.affinity() == Affinity::Require
+            && !first.names_node()
+        {
+            found.push(format!(
+                "service {name} would start a second database server on its share if its node were cut \
+                 off; pin it with `docker service update --constraint-add node.hostname==NODE \
+                 {name}`{IN_STACK_FILE}"
+            ));
+        }
+        if first.shares_database_among_slots(&policy) && spec.task().placement().max_replicas != 1 {
+            found.push(format!(
+                "service {name} could run two replicas on one database's files; run `docker service \
+                 update --replicas-max-per-node 1 {name}`{IN_STACK_FILE}"
+            ));
+        }
     }
 
-    // The remaining risks concern a replica that waits for its home.
-    let can_move = task::is_replicated(service) && !names_node(spec.task());
+    // The remaining risk concerns a replica that waits for its home.
+    let can_move = task::is_replicated(service) && !first.names_node();
     if !can_move || policy.is_one_off || policy.affinity() != Affinity::Require {
         return Ok(found);
     }
-
-    // The previous version honours the home of a plain named volume, but not that of a directory or
-    // of a volume with options.
-    let mut honoured = Vec::new();
-    let mut ignored = Vec::new();
+    let mut homes = Vec::new();
     for volume in stored::of_service(view, name)? {
-        let copies = stored::copies_of(&volume, name);
-        if let Some(home) = home_of(&copies)
-            && let Some(replica) = Replica::of_service(service, volume.slot)
+        if let Some(home) = home_of(&stored::copies_of(&volume, name))
+            && Replica::of_service(service, volume.slot)
+                .is_some_and(|it| it.keeps(&volume.name, &policy))
         {
-            let is_written = replica.local_writable(&policy).any(|it| *it == volume.name);
-            if is_written && !is_directory(&volume.name) {
-                honoured.push(Home::new(&volume.name, home));
-            } else if is_written || replica.with_options.contains(&volume.name) {
-                ignored.push(Home::new(&volume.name, home));
-            }
+            homes.push(Home::new(&volume.name, home));
         }
     }
-
-    match (honoured.first(), ignored.first()) {
-        (Some(home), _) if policy.label.or(policy.cluster_default).is_none() => {
-            found.push(format!(
-                "service {name} would not wait for {home}, because the cluster has no volume \
-                 affinity; run `swarmctl cluster update --volume-affinity require`"
-            ));
-        }
-        (None, Some(home)) if task::replicas(service) > 1 => found.push(format!(
-            "service {name} would not stay with {home}, nor its other replicas with theirs; give \
-             each a named volume too, or give it the label {AFFINITY_LABEL}=none if they may \
-             move{IN_STACK_FILE}"
-        )),
-        (None, Some(home)) => found.push(format!(
-            "service {name} would not stay with {home}; pin it with `docker service update \
-             --constraint-add node.id=={} {name}`, or give it the label {AFFINITY_LABEL}=none if it \
-             may move{IN_STACK_FILE}",
-            home.node_id
-        )),
-        _ => {}
+    if let Some(home) = homes
+        .first()
+        .filter(|_| !DataUse::of(spec).has_home_in_previous_version())
+    {
+        found.push(format!(
+            "service {name} would not stay with {home}; {}{IN_STACK_FILE}",
+            if task::replicas(service) > 1 {
+                "give each replica a named volume too".to_owned()
+            } else {
+                format!(
+                    "pin it with `docker service update --constraint-add node.id=={} {name}`",
+                    home.node_id
+                )
+            }
+        ));
     }
     Ok(found)
 }

@@ -1,10 +1,13 @@
 //! The tasks that run on another node than their volumes, and the settings that put data at risk.
 
+use std::sync::Arc;
+
 use crate::api::naming::is_directory;
-use crate::api::types::Service;
+use crate::api::types::{Service, Task};
+use crate::services::model::volumes::class::{DataUse, Overlap};
 use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::{Homes, LeftData};
-use crate::services::model::volumes::spec::{self, Overlap, Replica};
+use crate::services::model::volumes::spec::{self, Replica};
 
 /// Maximum number of diagnoses of one kind that are kept for a service.
 const DIAGNOSES_MAX: usize = 5;
@@ -23,12 +26,22 @@ pub(super) struct DataFacts {
     pub overlap: Option<Overlap>,
     /// Whether a stateful task would wait for its node only because of the cluster's default.
     pub waits_by_default: bool,
+    /// The target of the anonymous volume that holds the service's database.
+    pub anonymous_database: Option<String>,
+    /// The running tasks that have a database on the same files, oldest first. The last is this service's.
+    pub crowd: Vec<Arc<Task>>,
 }
 
 impl DataFacts {
     pub(super) fn of(homes: &Homes, service: &Service) -> DataFacts {
+        let anonymous_database = DataUse::of(service.spec())
+            .anonymous_database()
+            .map(str::to_owned);
         let Some(replica) = Replica::of_service(service, 1) else {
-            return DataFacts::default();
+            return DataFacts {
+                anonymous_database,
+                ..DataFacts::default()
+            };
         };
 
         let policy = homes.policy(service);
@@ -46,6 +59,7 @@ impl DataFacts {
 
         DataFacts {
             untied_volume,
+            anonymous_database,
             missed: Diagnosis::of_missed_data(homes, service),
             is_stateful,
             overlap,

@@ -195,9 +195,14 @@ pub(super) enum Kind {
     VolumeLeftBehind,
     /// Warning. A constraint keeps a scheduled job away from its volume's node, or a service reads
     /// a volume that is written on another node. If that is intended, give either service the
-    /// volume affinity `none`.
+    /// volume affinity `none`, with which it may run without that data.
     VolumeMissed,
-    /// Warning. A stateful service updates or rolls back start-first, so two tasks would write to
+    /// Critical. Two tasks run databases on the same files. Docker's manager or an earlier version has
+    /// started them.
+    DatabaseShared,
+    /// Warning. A service has its database in an anonymous volume, which each new task gets empty.
+    DatabaseAnonymous,
+    /// Note. A stateful service updates or rolls back start-first, so two tasks would write to
     /// its volume. Services with a release command are exempt, and well-known database servers
     /// stop first anyway.
     VolumeShared,
@@ -338,6 +343,10 @@ mod tests {
                 "tests/engine/volumes.rs",
                 "first_remedy_returns_a_task_to_its_data",
             ),
+            Kind::DatabaseShared => NoCommand("only the operator knows which server to keep"),
+            Kind::DatabaseAnonymous => {
+                NoCommand("the operator saves a dump, and edits the stack file")
+            }
             Kind::VolumeShared => Run(REMEDIES, "volumes_at_risk_are_protected"),
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
             Kind::BudgetMissing | Kind::BudgetIneffective => {

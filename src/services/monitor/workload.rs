@@ -36,10 +36,11 @@ use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, STABLE_AFTER};
+use crate::services::model::volumes::claims;
+use crate::services::model::volumes::class::Affinity;
 use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::loader::{Loader, node_names};
-use crate::services::model::volumes::spec::Affinity;
 use crate::services::model::wait::{PendingReason, Wait, Waits};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::dispatcher::Duplicate;
@@ -267,6 +268,12 @@ impl WorkloadFacts {
         }
         workload.read_cluster(view)?;
         workload.read_data(&Loader::read_in_use(view)?);
+        for crowd in claims::contested(view)? {
+            let newest = crowd.last().map(|task| &task.service_id);
+            if let Some(facts) = newest.and_then(|id| workload.services.get_mut(id)) {
+                facts.data.crowd = crowd;
+            }
+        }
         workload.node_names = node_names(view)?;
         workload.restore = RestoreReport::read_nodes(view, &workload.node_names)?;
         Ok(workload)

@@ -317,6 +317,19 @@ fn only_disposal_gives_up_the_state_of_a_node() {
 }
 
 #[test]
+fn only_the_classification_interprets_mounts_and_the_affinity_label() {
+    let class = "services::model::volumes::class";
+    let label = r"(?-u)(get|contains_key)\(&?AFFINITY_LABEL";
+    // The others check the syntax of a label, or keep it in an update of the cluster.
+    let owners = [class, "api", "bin", "services::rpc::control::cluster"];
+    assert_confined(label, &owners);
+    assert_confined(
+        r#""(/etc/localtime|/var/lib/postgresql|rbind)"#,
+        &[class, "node::daemon::volumes"],
+    );
+}
+
+#[test]
 fn raft_never_reads_the_time_of_day() {
     for (module, code) in sources() {
         if is_within(&module, "crate::raft") {

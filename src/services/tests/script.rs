@@ -35,6 +35,9 @@
 //! | `old-record VOLUME SLOT SERVICE NODE` | writes a volume's record as version 0.2 did |
 //! | `try-drain NODE` | prints the warnings and notes with which a drain would begin |
 //! | `find-shares` | records the directories below `/nas` as shared, as a new leader does. So does `deploy` |
+//! | `find-claims` | records the claims of running databases, as a new leader does |
+//! | `look NODE [VOLUME...]` | answers for a manager's host, on which only these volumes have data |
+//! | `accept VOLUME...` | has that host look again |
 //! | `explain NAME` | is `status` for a service that `deploy` has created |
 //! | `advice NAME` | prints doctor's findings about a service |
 //! | `check-downgrade` | prints the obstacles to a downgrade |
@@ -182,8 +185,8 @@ impl World {
             "volumes" => return self.volumes(),
             "docker-ps" => return self.docker_ps(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
-            | "undeploy" | "volume-rm" | "try-drain" | "find-shares" | "explain" | "advice"
-            | "check-downgrade" => {
+            | "undeploy" | "volume-rm" | "try-drain" | "find-shares" | "find-claims" | "look"
+            | "accept" | "explain" | "advice" | "check-downgrade" => {
                 return super::volumes::run_command(self, verb, args);
             }
 

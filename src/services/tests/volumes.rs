@@ -9,9 +9,11 @@ use tonic::{Request, Status};
 
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::orchestration_server::Orchestration as _;
+use crate::api::admin::restore_server::Restore;
 use crate::api::admin::{
-    DrainNodeRequest, ForgetVolumeRequest, LocalVolume, RebalanceRequest, RebalanceResponse,
-    ReleaseVolumeRequest, TransferVolumesRequest, VolumeCopy, VolumePin,
+    AcceptVolumesRequest, CheckVolumesRequest, DrainNodeRequest, ForgetVolumeRequest, LocalVolume,
+    RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest, TransferVolumesRequest, VolumeCheck,
+    VolumeCopy, VolumePin,
 };
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
@@ -24,7 +26,7 @@ use crate::api::{task, time, warnings};
 use crate::identity::testutil::TestCluster;
 use crate::services::model::downgrade;
 use crate::services::model::volumes::homes::UNUSED_MAX;
-use crate::services::model::volumes::{shares, stored};
+use crate::services::model::volumes::{claims, shares, stored};
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
@@ -58,6 +60,20 @@ pub(super) fn run_command(
             let store = world.store.store();
             let recorded = shares::record_all(&store, below_nas);
             return Ok(world.runtime.block_on(recorded).map(|()| String::new())?);
+        }
+        ("find-claims", []) => {
+            let store = world.store.store();
+            world.runtime.block_on(claims::record_all(&store))?;
+            return Ok(String::new());
+        }
+        ("look", [node_id, found @ ..]) => world.runtime.block_on(look(&control, node_id, found)),
+        ("accept", names) => {
+            let request = Request::new(AcceptVolumesRequest {
+                names: names.to_vec(),
+                allow_empty: false,
+            });
+            let response = Restore::accept_volumes(&control, request);
+            world.runtime.block_on(response).map(|_| Vec::new())
         }
         ("check-downgrade", []) => return Ok(world.store.view(downgrade::obstacles)?.join("\n")),
         ("explain", [name]) => {
@@ -181,6 +197,30 @@ pub(super) fn run_command(
     world.take_trace();
     let lines = result.unwrap_or_else(|status| vec![format!("error: {}", status.message())]);
     Ok(lines.join("\n"))
+}
+
+/// Answers as the host of a node would that has data in the volumes `found`. Returns what was due.
+async fn look(
+    control: &ControlService,
+    node_id: &str,
+    found: &[String],
+) -> Result<Vec<String>, Status> {
+    let check = async |results| {
+        let node_id = node_id.to_owned();
+        let request = Request::new(CheckVolumesRequest { node_id, results });
+        Restore::check_volumes(control, request).await
+    };
+    let due = check(Vec::new()).await?.into_inner().due;
+    let results = due.iter().map(|volume| VolumeCheck {
+        has_data: found.contains(&volume.name),
+        path: volume.name.clone(),
+        volume: Some(volume.clone()),
+    });
+    check(results.collect()).await?;
+
+    let mut lines = Vec::from_iter(due.iter().map(|it| format!("looked at {}", it.name)));
+    lines.sort();
+    Ok(lines)
 }
 
 /// Finds the shares of a manager that has mounted one at `/nas`.
@@ -412,7 +452,7 @@ fn directory_gets_a_home_beside_a_volume_that_has_one() {
 }
 
 #[test]
-fn doctor_warns_of_start_first_unless_the_task_stops_first() {
+fn doctor_notes_start_first_unless_the_task_stops_first() {
     let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
     let checks = |world: &World| {
         let problems = world.store.view(|view| diagnose_store(view, /* now */ 0));

@@ -272,10 +272,11 @@ pub(crate) fn set_service_key(service: &mut Service, key: &str, value: &str) -> 
         }
         key @ ("volume" | "reads") => {
             if let Some(Runtime::Container(container)) = &mut task.runtime {
+                let (name, target) = value.split_once(":/").unwrap_or((value, value));
                 container.mounts.push(Mount {
                     r#type: MountType::Volume as i32,
-                    source: value.to_owned(),
-                    target: format!("/{}", value.replace(['{', '}'], "")),
+                    source: name.to_owned(),
+                    target: format!("/{}", target.replace(['{', '}'], "")),
                     readonly: key == "reads",
                     ..Mount::default()
                 });
@@ -289,6 +290,12 @@ pub(crate) fn set_service_key(service: &mut Service, key: &str, value: &str) -> 
         "env" => {
             if let Some(Runtime::Container(container)) = &mut task.runtime {
                 container.env.push(format!("VARIABLE={value}"));
+            }
+        }
+        // Unlike `image`, this keeps the rest of the container.
+        key @ ("new-image" | "hostname" | "set" | "subpath" | "option") => {
+            if let Some(Runtime::Container(container)) = &mut task.runtime {
+                set_container_key(container, key, value)?;
             }
         }
         "arg" => {
@@ -306,6 +313,27 @@ pub(crate) fn set_service_key(service: &mut Service, key: &str, value: &str) -> 
             }
             _ => set_requirement_key(task, key, value)?,
         },
+    }
+    Ok(())
+}
+
+/// Sets the image, the hostname, a variable, or the subpath or a driver option of the last mount.
+fn set_container_key(container: &mut ContainerSpec, key: &str, value: &str) -> ScriptResult<()> {
+    match key {
+        "new-image" => container.image = value.to_owned(),
+        "hostname" => container.hostname = value.to_owned(),
+        "set" => container.env.push(value.to_owned()),
+        _ => {
+            let mount = container.mounts.last_mut().ok_or("there is no mount")?;
+            let volume = mount.volume_options.get_or_insert_default();
+            if key == "subpath" {
+                volume.subpath = value.to_owned();
+            } else {
+                let (name, value) = value.split_once('=').ok_or("option=NAME=VALUE")?;
+                let options = &mut volume.driver_config.get_or_insert_default().options;
+                options.insert(name.to_owned(), value.to_owned());
+            }
+        }
     }
     Ok(())
 }
@@ -411,11 +439,15 @@ fn directory_mount(kind: &str, value: &str) -> Mount {
 
     mount.set_type(MountType::Volume);
     mount.source = name.to_owned();
-    let flags = if kind == "nfs" { "addr=nas" } else { "bind" };
+    let (fs_type, flags, device) = match kind {
+        "nfs" => ("nfs", "addr=nas", format!(":{path}")),
+        _ => ("none", "bind", path),
+    };
     let volume = mount.volume_options.get_or_insert_default();
     let options = &mut volume.driver_config.get_or_insert_default().options;
     options.insert("o".to_owned(), flags.to_owned());
-    options.insert("device".to_owned(), path);
+    options.insert("type".to_owned(), fs_type.to_owned());
+    options.insert("device".to_owned(), device);
     mount
 }
 

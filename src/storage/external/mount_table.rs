@@ -32,6 +32,11 @@ const SERVED_TYPES: &[&str] = &["9p", "fuse", "fuseblk", "virtiofs"];
 /// The prefix of a FUSE file system that states its kind, as in `fuse.sshfs`.
 const FUSE_PREFIX: &str = "fuse.";
 
+/// Returns true for a type of file system that is never local.
+pub(crate) fn is_network_type(fs_type: &str) -> bool {
+    NETWORK_TYPES.contains(&fs_type.strip_prefix(FUSE_PREFIX).unwrap_or(fs_type))
+}
+
 /// A mounted file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mount {
@@ -51,8 +56,7 @@ pub(crate) struct Mount {
 impl Mount {
     /// Returns whether the file system is never local, so that other hosts can mount it too.
     pub(super) fn is_network(&self) -> bool {
-        let kind = self.fs_type.strip_prefix(FUSE_PREFIX);
-        NETWORK_TYPES.contains(&kind.unwrap_or(&self.fs_type))
+        is_network_type(&self.fs_type)
     }
 
     /// Returns whether the file system depends on other hosts, a hypervisor or a FUSE process.

@@ -20,6 +20,8 @@ const KIND_PREFIX: &str = "swarmmanager.";
 const OWNER_INDEX: &str = "swarmmanager.volume-owner";
 const SERVICE_INDEX: &str = "swarmmanager.volume-user";
 const NAME_INDEX: &str = "swarmmanager.volume-name";
+const CONTESTED_INDEX: &str = "swarmmanager.claim-contested";
+const DAEMON_INDEX: &str = "swarmmanager.engine-daemon";
 const AWAITED_NAME_INDEX: &str = "swarmmanager.awaited-name";
 const AWAITED_NODE_INDEX: &str = "swarmmanager.awaited-node";
 const AWAITED_CHECK_INDEX: &str = "swarmmanager.awaited-check";
@@ -124,6 +126,14 @@ tables! {
         key(service_id: &'k str) => format!("credential-{service_id}");
     }
 
+    DatabaseClaim(DatabaseClaim) = "database-claim", "tasks that may be using the files of databases" {
+        key((files, node_id): (&'k str, &'k str)) => hashed_id(&format!("claim:{node_id}/{files}"));
+
+        fn index_entries(&self) -> Vec<(&str, &str)> {
+            Vec::from_iter((self.task_ids.len() > 1).then_some((CONTESTED_INDEX, "yes")))
+        }
+    }
+
     Drain(NodeDrain) = "drain", "nodes whose tasks are moving away" {
         key(node_id: &'k str) => format!("drain-{node_id}");
     }
@@ -132,6 +142,14 @@ tables! {
         key(node_id: &'k str) => format!("drain-status-{node_id}");
         // The service and the slot of a replica.
         const ITEM_KEY_FIELDS: u32 = 2;
+    }
+
+    EngineHost(EngineHost) = "engine-host", "daemons that have been paired as nodes" {
+        key(node_id: &'k str) => format!("engine-host-{node_id}");
+
+        fn index_entries(&self) -> Vec<(&str, &str)> {
+            vec![(DAEMON_INDEX, self.daemon_id.as_str())]
+        }
     }
 
     History(HistoryRecord) = "history", "changes that clients have made" {
@@ -198,6 +216,10 @@ tables! {
 
     Updates(StoredUpdates) = "updates", "outcomes of recent service updates" {
         key(service_id: &'k str) => service_id;
+    }
+
+    VolumeDevice(VolumeDevice) = "volume-device", "devices with which volumes were created" {
+        key(name: &'k str) => hashed_id(&format!("device:{name}"));
     }
 
     VolumePin(VolumePin) = "volume-pin", "constraints of services that have local volumes" {
@@ -290,6 +312,20 @@ impl Query<ClusterVolumeState> {
     }
 }
 
+impl Query<DatabaseClaim> {
+    /// Selects the claims that have several holders.
+    pub(crate) fn contested() -> Self {
+        Query::in_index(CONTESTED_INDEX, "yes")
+    }
+}
+
+impl Query<EngineHost> {
+    /// Selects the nodes as which a daemon has been paired.
+    pub(crate) fn of_daemon(daemon_id: &str) -> Self {
+        Query::in_index(DAEMON_INDEX, daemon_id)
+    }
+}
+
 impl Query<HistoryRecord> {
     /// Selects the rows whose path starts with `prefix`, in the order of their paths.
     pub(crate) fn history(prefix: String) -> Self {
@@ -301,6 +337,13 @@ impl Query<LocalVolume> {
     /// Selects the records of a volume in all slots.
     pub(crate) fn volumes_named(name: &str) -> Self {
         Query::in_index(NAME_INDEX, name)
+    }
+
+    /// Selects the records of the host directories whose path starts with `prefix`.
+    pub(crate) fn volumes_below(prefix: &str) -> Self {
+        let index = NAME_INDEX.to_owned();
+        let value = prefix.to_owned();
+        Query(By::CustomPrefix { index, value }, PhantomData)
     }
 
     /// Selects the records in which the service of this name has copies.

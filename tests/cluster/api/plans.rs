@@ -219,7 +219,7 @@ async fn follower_under_autolock_plans_on_a_current_and_encrypted_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plan_warns_of_a_second_writer_but_gives_no_advice_on_affinity() {
+async fn plan_refuses_a_twin_and_gives_no_advice_on_affinity() {
     let node = start_with_service(Swarmd::prepare(&[])).await;
     let database = |name: &str| {
         let mut spec = service(name);
@@ -243,13 +243,19 @@ async fn plan_warns_of_a_second_writer_but_gives_no_advice_on_affinity() {
     // The advice is only ever given in a cluster of several nodes.
     let _worker = join(&node, "worker");
     let deploy = Deploy::start(&node).await.unwrap();
-    let mut renamed = database("renamed");
-    renamed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["MODE=new"]);
-    deploy.create("services", renamed).await;
+    let twin = deploy
+        .api
+        .post("/services/create", Some(database("renamed")))
+        .await;
+    assert_contains(
+        &twin.unwrap_err().to_string(),
+        "service db runs the same program",
+    );
 
-    let warnings = deploy.finish().await.report.unwrap().warnings;
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert_contains(&warnings[0], "service renamed can write to volume data");
+    let mut worker = database("worker");
+    worker["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["QUEUE=mail"]);
+    deploy.create("services", worker).await;
+    assert_eq!(deploy.finish().await.report.unwrap().warnings, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -433,24 +439,4 @@ fn user_without_access_is_told_how_to_keep_their_variables() {
 
     assert_contains(&output_text(&output), "set control-group");
     assert_contains(&output_text(&output), "sudo env");
-}
-
-#[tokio::test]
-async fn warning_of_a_second_writer_does_not_depend_on_the_order_of_requests() {
-    let node = start_with_service(Swarmd::prepare(&[])).await;
-    for names in [["db1", "db2", "worker"], ["worker", "db2", "db1"]] {
-        let deploy = Deploy::start(&node).await.unwrap();
-        for name in names {
-            let mut spec = service(name);
-            let container = &mut spec["TaskTemplate"]["ContainerSpec"];
-            container["Args"] = json!([name.trim_end_matches(['1', '2'])]);
-            container["Env"] = json!([format!("NAME={name}")]);
-            container["Mounts"] = json!([{ "Type": "volume", "Source": "data", "Target": "/d" }]);
-            deploy.create("services", spec).await;
-        }
-
-        let expected = "after this deploy: service db2 can write to volume data while service db1 \
-            does, which corrupts a database; if it replaces that service: docker service rm db1";
-        assert_eq!(deploy.finish().await.report.unwrap().warnings, [expected]);
-    }
 }

@@ -203,11 +203,12 @@ fn volumes_at_risk_are_protected() {
     wait_running(&node, 1);
     let tasks = ctl(&node, "service ps -q db");
 
-    // A cluster without a setting waits for the data.
-    let findings = wait_findings(&node, EXIT_WARNING, &["volume_shared"]);
+    // A cluster without a setting waits for the data. Start-first is an order, so it is only a note.
+    let findings = wait_findings(&node, 0, &[]);
     assert_contains(&commands(&findings, "volume_unlabelled")[0], "=prefer");
     follow(&node, &findings, "volume_shared");
-    wait_no_findings(&node);
+    let findings = format!("{:?}", wait_findings(&node, 0, &[]));
+    assert!(!findings.contains("volume_shared"), "{findings}");
     assert_eq!(ctl(&node, "service ps -q db"), tasks);
 }
 

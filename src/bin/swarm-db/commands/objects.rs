@@ -104,10 +104,11 @@ pub struct CommonArgs {
     #[command(flatten)]
     read: ReadArgs,
     /// Table: cluster, config, network, node, secret, service, task, volume, awaited-volume,
-    /// ca-history, cluster-versions, cluster-volume, credential-version, drain, drain-status,
-    /// history, join-token, local-volume, network-keys, open-findings, removed-node, replaced-keys,
-    /// restore, restored-node, root-key, schedule, shared-directories, updates, volume-pin,
-    /// volumes-with-options or pair. The tables resource and extension show how records are encoded
+    /// ca-history, cluster-versions, cluster-volume, credential-version, database-claim, drain,
+    /// drain-status, engine-host, history, join-token, local-volume, network-keys, open-findings,
+    /// removed-node, replaced-keys, restore, restored-node, root-key, schedule, shared-directories,
+    /// updates, volume-device, volume-pin, volumes-with-options or pair. The tables resource and
+    /// extension show how records are encoded
     #[arg(value_parser = parse_kind, value_name = "TABLE")]
     kind: Kind,
 }

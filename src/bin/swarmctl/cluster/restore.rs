@@ -128,22 +128,17 @@ pub async fn remove_placeholders(context: &Context, args: &Args) -> anyhow::Resu
 /// Ends the wait for volumes. Fails if their host then finds no data in one of them.
 pub async fn accept_volumes(
     context: &Context,
-    request: AcceptVolumesRequest,
+    mut request: AcceptVolumesRequest,
 ) -> anyhow::Result<()> {
+    // A shell completes the path of a directory with a slash.
+    for name in request.names.iter_mut().filter(|name| name.len() > 1) {
+        name.truncate(name.trim_end_matches('/').len());
+    }
     let names = request.names.clone();
     client(context).accept_volumes(request).await?;
 
-    // Wait until the host has checked each volume, and has either accepted it or found it missing.
-    let is_due = |volume: &AwaitedVolume| {
-        names.contains(&volume.name) && volume.state() != awaited_volume::State::Missing
-    };
-    let is_pending = |report: &RestoreReport| report.awaited_volumes.iter().any(is_due);
-    let mut report = poll(context, CHECK_WAIT_MAX, is_pending).await?;
-
     // A volume that is no longer awaited has been accepted.
-    report
-        .awaited_volumes
-        .retain(|volume| names.contains(&volume.name));
+    let report = await_check(context, &names).await?;
     for name in &names {
         if report
             .awaited_volumes
@@ -154,11 +149,6 @@ pub async fn accept_volumes(
         }
     }
 
-    ensure!(
-        !is_pending(&report),
-        "the restored host has not checked the volumes yet; it does once swarmd and Docker run \
-         there as a manager"
-    );
     eprint!("{}", sanitize_lines(&awaited_volumes(&report)));
     ensure!(
         report.awaited_volumes.is_empty(),
@@ -168,6 +158,25 @@ pub async fn accept_volumes(
         eprintln!("{STAYS_PAUSED}");
     }
     Ok(())
+}
+
+/// Waits until a host has looked at these volumes. Returns a report with those that it found missing.
+pub async fn await_check(context: &Context, names: &[String]) -> anyhow::Result<RestoreReport> {
+    let is_due = |volume: &AwaitedVolume| {
+        names.contains(&volume.name) && volume.state() != awaited_volume::State::Missing
+    };
+    let is_pending = |report: &RestoreReport| report.awaited_volumes.iter().any(is_due);
+    let mut report = poll(context, CHECK_WAIT_MAX, is_pending).await?;
+    ensure!(
+        !is_pending(&report),
+        "the host has not checked the volumes yet; it does once swarmd and Docker run there as a \
+         manager"
+    );
+
+    report
+        .awaited_volumes
+        .retain(|volume| names.contains(&volume.name));
+    Ok(report)
 }
 
 pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {

@@ -23,6 +23,7 @@ use swarm_manager::api::types::{Cluster, Network, Node, Service, Volume};
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::services::model::budget;
 use swarm_manager::services::model::csi::full_name;
+use swarm_manager::services::model::volumes::class::DataUse;
 use swarm_manager::services::model::volumes::spec::{
     Policy, has_affinity, needs_home, waits_by_default,
 };
@@ -78,6 +79,8 @@ pub struct Inventory {
     pub shared_paths: BTreeMap<String, Vec<String>>,
     /// The names of the services whose data has a known node, from a task or from a record.
     pub located: BTreeSet<String>,
+    /// The tasks that run a database on the same files as another one.
+    pub crowded: Vec<String>,
     /// The manager's reasons to refuse a revert.
     pub revert_obstacles: Vec<RevertObstacle>,
     pub networks: Vec<Network>,
@@ -114,7 +117,7 @@ impl Inventory {
         is_replicated(service) && needs_home(service, &policy)
     }
 
-    fn policy(&self, service: &Service) -> Policy {
+    pub fn policy(&self, service: &Service) -> Policy {
         let shared = self.shared_paths.get(&service.id);
         let shared = shared.cloned().unwrap_or_default();
         Policy::new(service.spec(), &self.cluster, shared)
@@ -355,8 +358,28 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
     );
 }
 
-/// Names the services that will stay with their data, and those whose data no manager could find.
+/// Names the services that will be held back or stay with their data, and those whose data no manager
+/// could find.
 fn check_homes(findings: &mut Findings, state: &State, inventory: &Inventory) {
+    findings.add(
+        Severity::Risk,
+        "tasks run databases on the same files, and only one will start there again",
+        inventory.crowded.iter().cloned(),
+        &format!(
+            "Remove one of the services, or copy each replica's data to a volume with \
+             {{{{.Task.Slot}}}} in its name. The label {AFFINITY_LABEL}=none allows them to go on, \
+             at the risk of corrupting the data."
+        ),
+    );
+    findings.add(
+        Severity::Note,
+        "the next deploy will be refused of services whose database is in a volume without a name",
+        inventory.service_names(|it| DataUse::of(it.spec()).anonymous_database().is_some()),
+        &format!(
+            "Each deploy empties such a database. Save a dump, and give the volume a name. If the \
+             data may be lost, add the label {AFFINITY_LABEL}=prefer."
+        ),
+    );
     if state.nodes.iter().filter(|node| !is_swarmd(node)).count() < 2 {
         return;
     }

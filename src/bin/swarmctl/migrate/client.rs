@@ -1,6 +1,6 @@
 //! The connection to this host's manager: `swarmd` if its control socket is open, else the Engine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -14,6 +14,7 @@ use swarm_manager::api::admin::{
     RequestLeadershipRequest, RevertObstacle, StatusRequest,
 };
 use swarm_manager::api::labels::AFFINITY_LABEL;
+use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::naming::{is_desired_manager, node_name};
 use swarm_manager::api::task::{has_stopped, is_job, is_placed, is_runnable};
 use swarm_manager::api::types::control_client::ControlClient;
@@ -26,8 +27,9 @@ use swarm_manager::api::types::{
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::connect::{control_socket, engine_control_socket};
 use swarm_manager::docker_api::engine_config::{EngineConfig, flag_values};
-use swarm_manager::services::model::volumes::shares;
+use swarm_manager::services::model::volumes::class::DataUse;
 use swarm_manager::services::model::volumes::spec::{Policy, is_stateful, names_node};
+use swarm_manager::services::model::volumes::{claims, shares};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -246,6 +248,7 @@ impl Client {
         match direction {
             Direction::ToSwarmd => {
                 inventory.located = self.located_services(&inventory).await?;
+                inventory.crowded = self.crowded_tasks(&inventory).await?;
                 inventory.unknown_fields = self.unknown_fields().await?;
                 if !self.is_swarmd {
                     inventory.pairing_obstacle = pairing_obstacle().await;
@@ -258,6 +261,30 @@ impl Client {
             }
         }
         Ok(inventory)
+    }
+
+    /// Returns the names of the tasks that run a database on the same files as another one.
+    async fn crowded_tasks(&self, inventory: &Inventory) -> anyhow::Result<Vec<String>> {
+        let databases = inventory
+            .services
+            .iter()
+            .filter(|it| DataUse::of(it.spec()).is_database());
+        let policies =
+            BTreeMap::from_iter(databases.map(|it| (it.id.clone(), inventory.policy(it))));
+        if policies.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let request = ListTasksRequest {
+            filters: Some(service_filter(policies.keys().cloned())),
+        };
+        let tasks = self.control().list_tasks(request).await?.into_inner().tasks;
+        let tasks = tasks.into_iter().filter_map(|task| {
+            let policy = policies.get(&task.service_id)?.clone();
+            Some((task.into(), policy))
+        });
+        let crowded = claims::running_together(tasks).into_iter().flatten();
+        Ok(crowded.map(|task| short_task_name(&task)).collect())
     }
 
     /// Returns the names of the services that need a home and have a task on a node, from which they

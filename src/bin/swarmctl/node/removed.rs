@@ -4,25 +4,29 @@
 //! recreates the node from that record.
 
 use std::collections::{BTreeSet, HashSet};
+use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 
 use super::role::demote_for_removal;
 use super::spec::update_and_print;
+use crate::cluster::restore::await_check;
 use crate::context::Context;
+use crate::prompt;
 use crate::resolve::{self, Names};
 use swarm_manager::api::admin::{
     ListRemovedNodesRequest, RemovedNode, RenewNodeCertificateRequest, RestoreNodeRequest,
     TransferVolumesRequest,
 };
 use swarm_manager::api::findings::format_remedies;
-use swarm_manager::api::naming::describe_volumes;
+use swarm_manager::api::naming::{describe_volumes, node_display_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
-use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize};
+use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize, sanitize_lines};
+use swarm_manager::cli::restore::awaited_volumes;
 use swarm_manager::note;
 use swarm_manager::services::model::remedy::{NodeRef, Remedy};
 
@@ -195,8 +199,9 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     holders.remove(&new_node.id);
     match Vec::from_iter(holders).as_slice() {
         [id] if existing.iter().all(|node| node.id != *id) => {
-            transfer_volumes(context, id, &new_node.id).await?;
-            return print_line(&new_node.id);
+            let homes = transfer_volumes(context, id, &new_node).await?;
+            print_line(&new_node.id)?;
+            return require_data(context, &new_node, &homes).await;
         }
         [] | [_] => {}
         ids => bail!(
@@ -221,7 +226,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     }
 
     // Remove the old node last, so that an interrupted command can be repeated.
-    transfer_volumes(context, &old_node.id, &new_node.id).await?;
+    let homes = transfer_volumes(context, &old_node.id, &new_node).await?;
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });
@@ -233,7 +238,26 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         .await?;
     }
 
-    remove(context, &[old_node.id], /* force */ false).await
+    remove(context, &[old_node.id], /* force */ false).await?;
+    require_data(context, &new_node, &homes).await
+}
+
+/// Fails if a manager's host lacks the data of the `homes` that it has got, and a service mounts them.
+async fn require_data(context: &Context, node: &Node, homes: &[String]) -> anyhow::Result<()> {
+    if homes.is_empty() || pair::swarmd_id(node).is_none() {
+        return Ok(());
+    }
+    let report = await_check(context, homes).await?;
+    eprint!("{}", sanitize_lines(&awaited_volumes(&report)));
+    ensure!(
+        report
+            .awaited_volumes
+            .iter()
+            .all(|volume| volume.service.is_empty()),
+        "node {} has replaced the old node, but lacks some of its data",
+        node_display_name(node)
+    );
+    Ok(())
 }
 
 /// Waits for up to [`PAIRING_TIMEOUT`] if `new_node` seems to be the Engine of the pair `old_node`,
@@ -261,10 +285,34 @@ async fn wait_for_new_pair(
     Ok(old_node)
 }
 
-async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow::Result<()> {
+/// Gives a node the homes of another, and returns their names.
+async fn transfer_volumes(
+    context: &mut Context,
+    from: &str,
+    to: &Node,
+) -> anyhow::Result<Vec<String>> {
+    let homes = crate::volume::homes_on(context, from)
+        .await?
+        .into_values()
+        .flatten();
+    let homes = Vec::from_iter(homes.collect::<BTreeSet<String>>());
+
+    // The managers cannot look at a worker, so there the operator's word counts.
+    if !homes.is_empty() && pair::swarmd_id(to).is_none() && std::io::stdin().is_terminal() {
+        let name = node_display_name(to);
+        note!("Node {name} must have these, or their services start empty:");
+        for home in &homes {
+            note!("  {}", describe_volumes(&[home]));
+        }
+        ensure!(
+            prompt::ask("Does it have them all?")?,
+            "nothing was changed; copy the data first"
+        );
+    }
+
     let request = TransferVolumesRequest {
         from_node_id: from.to_owned(),
-        to_node_id: to.to_owned(),
+        to_node_id: to.id.clone(),
     };
     let response = context.nodes.transfer_volumes(request).await?.into_inner();
 
@@ -282,7 +330,7 @@ async fn transfer_volumes(context: &mut Context, from: &str, to: &str) -> anyhow
             );
         }
     }
-    Ok(())
+    Ok(homes)
 }
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {

@@ -424,16 +424,13 @@ impl Pairing {
         }
 
         // If the state directory has moved to another host, the former Engine may still be running.
-        let (former_engine_id, volume_names) = match &settings.pair.paired {
+        let former_engine_id = match &settings.pair.paired {
             Some(former)
                 if former.node_id != swarm.node_id && swarm.has_data_of(former).await? =>
             {
-                (
-                    former.node_id.clone(),
-                    volume_watch::named_volumes(&self.engine).await?,
-                )
+                former.node_id.clone()
             }
-            _ => Default::default(),
+            _ => String::new(),
         };
 
         Ok(PairEngineRequest {
@@ -444,7 +441,7 @@ impl Pairing {
             local_addr: local_addr.to_string(),
             advertised_ip: advertise.ip().to_string(),
             former_engine_id,
-            volume_names,
+            daemon_id: swarm.daemon_id.clone(),
         })
     }
 
@@ -581,7 +578,7 @@ impl Pairing {
         volume_watch::report_removals(&self.engine, &self.state_dir, manager).await;
     }
 
-    /// Checks the volumes that the leader awaits on this host after a restore. Never returns.
+    /// Checks the volumes that the leader awaits on this host. Never returns.
     pub(crate) async fn check_volumes(&self, manager: Option<Channel>) -> ! {
         volume_watch::check_awaited(&self.engine, &self.state_dir, manager).await
     }

@@ -41,7 +41,7 @@ pub(super) async fn report_removals(
     }
 }
 
-/// Checks the volumes that the leader awaits on this host after a restore. Never returns.
+/// Checks the volumes that the leader awaits on this host. Never returns.
 pub(super) async fn check_awaited(
     engine: &Upstream,
     state_dir: &StateDir,
@@ -59,7 +59,7 @@ pub(super) async fn check_awaited(
             data_root,
             is_new_host: false,
         };
-        checker.run().await;
+        checker.run().await
     }
     std::future::pending().await
 }
@@ -73,13 +73,4 @@ async fn forget_volume(state_dir: &StateDir, manager: Channel, name: &str) -> an
     request.set_timeout(RPC_TIMEOUT);
     NodesClient::new(manager).forget_volume(request).await?;
     Ok(())
-}
-
-/// Returns the names of the Engine's local volumes, except anonymous ones.
-pub(super) async fn named_volumes(engine: &Upstream) -> anyhow::Result<Vec<String>> {
-    let list = engine.get("/volumes").await?;
-    let volumes = list["Volumes"].as_array().into_iter().flatten();
-    let volumes = volumes.filter(|volume| volume["Driver"] == "local");
-    let names = volumes.map(|volume| text(&volume["Name"]).to_owned());
-    Ok(names.filter(|name| !is_anonymous(name)).collect())
 }

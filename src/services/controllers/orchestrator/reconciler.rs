@@ -439,10 +439,10 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     /// Returns false if the task is certain to need no restart, which saves reading its slot.
     fn may_need_restart(&self, task: &Task) -> bool {
-        let may_have_to_leave = self.keeps_tasks.get(&task.node_id) != Some(&true)
-            || was_evicted(task)
-            || TaskFacts::is_released(task);
-        let may_be_stuck = task::is_failing_to_prepare(task.status());
+        let may_have_to_leave =
+            self.keeps_tasks.get(&task.node_id) != Some(&true) || was_evicted(task);
+        let may_be_stuck =
+            task::is_failing_to_prepare(task.status()) || TaskFacts::is_released(task);
         needs_restart(
             task,
             may_be_stuck || (may_have_to_leave && !task.node_id.is_empty()),

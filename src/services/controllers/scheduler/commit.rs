@@ -298,7 +298,8 @@ fn edit_pending(
     })
 }
 
-/// Assigns the task. Returns false, so that nothing is written, if it has been told to stop.
+/// Assigns the task. Returns false, so that nothing is written, if it has been told to stop or is
+/// about to be replaced.
 fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     task.node_id = placement.node_id.to_string();
     task.assigned_generic_resources
@@ -314,7 +315,7 @@ fn assign(task: &mut Task, placement: &Placement, status: TaskStatus) -> bool {
     });
 
     task.status = Some(status);
-    task::is_runnable(task)
+    task::is_runnable(task) && !TaskFacts::is_released(task)
 }
 
 /// Marks a task as shut down. Returns false, so that nothing is written, unless it was told to

@@ -15,6 +15,7 @@ use super::placement::{Candidates, SortKeyInputs};
 use super::queue::{ArrivalNumber, Blocked, Group};
 use super::state::State;
 use super::volumes::{Target, cluster_waiting_reason, is_tied, target, waiting_reason};
+use crate::api::naming::describe_volumes;
 use crate::services::model::facts::Order;
 use crate::services::model::filters::nodes::{NodeIndex, Nodes};
 use crate::services::model::filters::{Filter, Requirements};
@@ -348,6 +349,9 @@ impl State {
                         format!("no suitable node ({cause})")
                     })
                 }
+                Target::Without { volume, node_ids } => {
+                    self.try_other_nodes(&volume, &node_ids, &requirements, &inputs)
+                }
                 Target::None { reason, .. } => Err(reason),
                 Target::Any(ties) => {
                     // The task can run anywhere, so it stays in the group.
@@ -406,6 +410,40 @@ impl State {
             return Err(reason);
         }
         Err(describe(filter))
+    }
+
+    /// Finds the best node for a database, other than the `taken` ones, on which another database has
+    /// its files in `volume`. Fails with the task's error message.
+    fn try_other_nodes(
+        &self,
+        volume: &str,
+        taken: &BTreeSet<String>,
+        requirements: &Arc<Requirements>,
+        inputs: &SortKeyInputs,
+    ) -> Result<(NodeIndex, Placement), String> {
+        let mut candidates = Candidates::new(inputs.clone(), &requirements.spread, &self.nodes);
+        let mut rejections = vec![None; self.nodes.index_count()];
+        let mut would_fit = false;
+        while let Some((index, placement)) = self.best_node(
+            &mut candidates,
+            &inputs.service,
+            requirements,
+            &mut rejections,
+        ) {
+            if !taken.contains(&*placement.node_id) {
+                return Ok((index, placement));
+            }
+            would_fit = true;
+        }
+
+        if !would_fit {
+            return Err(Blocked::new(rejections).reason());
+        }
+        Err(format!(
+            "no suitable node (another database has {} on each); each replica needs its own, with \
+             {{{{.Task.Slot}}}} in the name; copy existing data to the new names first",
+            describe_volumes(&[volume])
+        ))
     }
 
     /// Uses volumes as a tie-breaker: places a task on a node that has its volume, if that spreads

@@ -84,6 +84,15 @@ impl Blocked {
         }
     }
 
+    /// Returns the error of the tasks.
+    pub(super) fn reason(&self) -> String {
+        match (&self.volume_reason, self.filter_counts.to_string()) {
+            (Some(reason), _) => reason.clone(),
+            (None, counts) if counts.is_empty() => "no suitable node".to_owned(),
+            (None, counts) => format!("no suitable node ({counts})"),
+        }
+    }
+
     /// Returns true if `filter` is the first that rejects the node.
     pub(crate) fn is_rejected_by(&self, index: NodeIndex, filter: Filter) -> bool {
         let rejections = self.rejections.as_deref().unwrap_or_default();
@@ -149,11 +158,7 @@ impl Group {
         let Some(blocked) = &self.blocked else {
             return explanations;
         };
-        let text = match (&blocked.volume_reason, blocked.filter_counts.to_string()) {
-            (Some(reason), _) => reason.clone(),
-            (None, counts) if counts.is_empty() => "no suitable node".to_owned(),
-            (None, counts) => format!("no suitable node ({counts})"),
-        };
+        let text = blocked.reason();
 
         // If the reason has changed, queue a rewrite of all tasks, as soon as the rate limit
         // allows.

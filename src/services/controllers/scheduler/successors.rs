@@ -71,13 +71,19 @@ impl Waiting {
 enum Scope {
     /// The task may use any node. The listed nodes have one of its volumes, and win a tie.
     Any(Vec<NodeIndex>),
+    /// The task may use any node but these, on which another database has its files.
+    Except(Vec<NodeIndex>),
     /// The task may use only this node or, with `None`, no node at all.
     Only(Option<NodeIndex>),
 }
 
 impl Scope {
     fn allows(&self, index: NodeIndex) -> bool {
-        matches!(self, Scope::Any(_)) || *self == Scope::Only(Some(index))
+        match self {
+            Scope::Any(_) => true,
+            Scope::Except(taken) => !taken.contains(&index),
+            Scope::Only(only) => *only == Some(index),
+        }
     }
 }
 
@@ -166,6 +172,12 @@ impl State {
             }
             Target::Home(home) => Scope::Only(self.nodes.find(&home.node_id)),
             Target::Pin(node_id) => Scope::Only(self.nodes.find(node_id)),
+            Target::Without { node_ids, .. } => Scope::Except(
+                node_ids
+                    .iter()
+                    .filter_map(|id| self.nodes.find(id))
+                    .collect(),
+            ),
             Target::None { .. } => Scope::Only(None),
         };
 
@@ -224,7 +236,9 @@ impl State {
     ) -> Option<(NodeIndex, Placement)> {
         let fit = |index| try_node(&self.nodes, index, &task.service, &task.requirements).ok();
         let own_cost = self.cost(task, task.from, inputs, &ranking.load);
-        let own_place = in_place.or_else(|| fit(task.from));
+        let own_place = in_place
+            .or_else(|| fit(task.from))
+            .filter(|_| task.scope.allows(task.from));
         let mut best = own_cost.zip(own_place.map(|placement| (task.from, placement)));
 
         let mut fewest_tasks = i64::MAX;
@@ -245,7 +259,7 @@ impl State {
             }
 
             let index = rank.index;
-            if index == task.from || ranking.unfit.contains(&index) {
+            if index == task.from || ranking.unfit.contains(&index) || !task.scope.allows(index) {
                 continue;
             }
             let cost = self.cost(task, index, inputs, &ranking.load)?;
@@ -290,7 +304,7 @@ impl State {
             spread: load.score(index),
             lacks_volume: match &task.scope {
                 Scope::Any(ties) => !ties.is_empty() && !ties.contains(&index),
-                Scope::Only(_) => false,
+                Scope::Except(_) | Scope::Only(_) => false,
             },
             load: rank.load.saturating_sub(u32::from(is_own)),
         })
@@ -418,6 +432,11 @@ impl State {
     fn nodes_in(&self, scope: &Scope) -> Vec<NodeIndex> {
         match scope {
             Scope::Any(_) => self.nodes.ranking().collect(),
+            Scope::Except(_) => self
+                .nodes
+                .ranking()
+                .filter(|it| scope.allows(*it))
+                .collect(),
             Scope::Only(index) => index.iter().copied().collect(),
         }
     }

@@ -26,7 +26,7 @@ impl SchedulerView {
             state.sort_key_inputs(&task.service_id.as_str().into(), version, Instant::now());
 
         requirements.volume = match target(&state, &task.id, &decision, &requirements, &inputs) {
-            Target::Any(_) | Target::Pin(_) => None,
+            Target::Any(_) | Target::Without { .. } | Target::Pin(_) => None,
             Target::Home(home) => Some((home.volumes.join(" "), Some(home.node_id.clone()))),
             Target::None { volume, .. } => Some((volume.to_owned(), None)),
         };

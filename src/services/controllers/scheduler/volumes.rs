@@ -1,6 +1,7 @@
 //! Volume affinity: the nodes on which a task can reach its volumes, given the current state of the
 //! nodes. Also builds the error messages of tasks that wait for a volume.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::placement::SortKeyInputs;
@@ -21,6 +22,11 @@ const EXAMINED_NODES_MAX: usize = 64;
 pub(super) enum Target<'a> {
     /// The task may run on any node. Those with these IDs have one of its volumes, and win a tie.
     Any(&'a [String]),
+    /// The task may run on any node but those on which another database has its files in `volume`.
+    Without {
+        volume: String,
+        node_ids: BTreeSet<String>,
+    },
     /// The task may run only on the node that has its data.
     Home(&'a Home),
     /// Only the node with this ID, to which an operator has pinned the service with a constraint.
@@ -37,15 +43,31 @@ pub(super) fn target<'a>(
     inputs: &SortKeyInputs,
 ) -> Target<'a> {
     match decision {
-        Decision::Anywhere { ties } => Target::Any(ties),
+        Decision::Anywhere { ties } => match state.volumes.taken_nodes(task_id) {
+            Some((volume, node_ids)) => Target::Without { volume, node_ids },
+            None => Target::Any(ties),
+        },
         Decision::Require(home) => Target::Home(home),
         Decision::Pinned { node_id, .. } => Target::Pin(node_id),
         Decision::Prefer(homes) => {
-            let home = homes
-                .iter()
-                .find(|home| is_available(state, task_id, home, requirements, inputs));
-            home.map_or(Target::Any(&[]), Target::Home)
+            let taken = state.volumes.taken_nodes(task_id);
+            let is_free = |home: &&Home| {
+                taken
+                    .as_ref()
+                    .is_none_or(|it| !it.1.contains(&*home.node_id))
+            };
+            let mut free = homes.iter().filter(is_free);
+            let home = free.find(|home| is_available(state, task_id, home, requirements, inputs));
+            match (home, taken) {
+                (Some(home), _) => Target::Home(home),
+                (None, Some((volume, node_ids))) => Target::Without { volume, node_ids },
+                (None, None) => Target::Any(&[]),
+            }
         }
+        Decision::Outdated { home, input } => Target::None {
+            volume: input.volumes.first().map_or("", String::as_str),
+            reason: format!("waiting for {home} (but it reads {input}); see `swarmctl doctor`"),
+        },
         Decision::Conflict(homes) => Target::None {
             volume: homes
                 .iter()

@@ -13,7 +13,7 @@ use std::fmt;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::{is_unprintable, node_display_name};
 use crate::api::pair::stale_mount_command;
-use crate::api::types::Node;
+use crate::api::types::{Node, Task};
 use crate::storage::dir::remedy::shell_word;
 pub use managers::{ManagerRemedy, Quoted, Rejoin};
 pub use names::NodeNames;
@@ -22,6 +22,11 @@ pub use tasks::TaskRemedy;
 /// The reminder that follows a change of a service, which the next deploy would otherwise undo. A
 /// constraint that comes back could then move the service to a node without its data.
 pub(super) const IN_STACK_FILE: &str = ", and make the same change in its stack file";
+
+/// The ways to let two services run that seem to have one database.
+pub(crate) const SEPARATE_FILES: &str = "otherwise give the second server its own volume or directory, \
+    mount the data with :ro where it is only read, or label a program that is no server \
+    swarmmanager.volume-affinity=none";
 
 /// Number of down workers up to which they are more likely to be rebooting than to be gone for good.
 const REBOOTING_WORKERS_MAX: usize = 5;
@@ -115,6 +120,13 @@ pub enum Remedy {
     },
     /// Give up the data of volumes on a node.
     ReleaseVolumes {
+        volumes: Vec<String>,
+        node: NodeRef,
+    },
+    /// Give up the output of a service, which may be running, so that it can go to its input.
+    FollowInput {
+        service: String,
+        replicas: u64,
         volumes: Vec<String>,
         node: NodeRef,
     },
@@ -239,11 +251,21 @@ pub enum Remedy {
     Prefer {
         service: String,
     },
-    /// Give a service the volume affinity `none`, because every node has its directories.
+    /// Give a service the volume affinity `prefer`, because every node has its directories.
     DeclareShared {
         service: String,
-        /// Whether it is a database server, which that label would allow to start first.
-        is_database: bool,
+    },
+    /// Give each replica of a database its own files.
+    SeparateSlots {
+        service: String,
+    },
+    /// End the use of one database's files by two services.
+    RemoveEither {
+        services: [String; 2],
+    },
+    /// Keep a database in a named volume instead of the anonymous one at `target`.
+    NameVolume {
+        target: String,
     },
     /// Decide for each service with local volumes whether it may move to a node without its data.
     ChooseAffinity,
@@ -280,6 +302,15 @@ impl Remedy {
             remedies.push(prune);
         }
         remedies
+    }
+
+    /// Returns the remedy for two tasks whose databases have the same files. `new` is the later one.
+    pub(crate) fn separate(new: &Task, old: &Task) -> Remedy {
+        let services = [new, old].map(|task| task.service_annotations().name.clone());
+        match services {
+            [service, other] if service == other => Remedy::SeparateSlots { service },
+            services => Remedy::RemoveEither { services },
+        }
     }
 
     /// Returns the instruction as one line, with commands in backticks.
@@ -359,6 +390,18 @@ impl Remedy {
             } => format!(
                 "to go on without the data on node {name}, which is then lost to the service, run \
                  `swarmctl volume release --node {} {}`",
+                names.word(id),
+                shell_words(volumes)
+            ),
+            Remedy::FollowInput {
+                service,
+                replicas,
+                volumes,
+                node: NodeRef { id, name },
+            } => format!(
+                "to follow its input without the data on node {name}, run `docker service scale \
+                 {service}=0`, `swarmctl volume release --node {} {}` and `docker service scale \
+                 {service}={replicas}`",
                 names.word(id),
                 shell_words(volumes)
             ),
@@ -524,20 +567,24 @@ impl Remedy {
                  the local data, run `swarmctl service update --label-add {AFFINITY_LABEL}=prefer \
                  {service}`{IN_STACK_FILE}"
             ),
-            Remedy::DeclareShared {
-                service,
-                is_database,
-            } => {
-                let orders = if *is_database {
-                    " --update-order stop-first --rollback-order stop-first"
-                } else {
-                    ""
-                };
-                format!(
-                    "if every node has that path on shared storage, run `swarmctl service update \
-                     --label-add {AFFINITY_LABEL}=none{orders} {service}`{IN_STACK_FILE}"
-                )
-            }
+            Remedy::DeclareShared { service } => format!(
+                "if every node has that path on shared storage, run `swarmctl service update \
+                 --label-add {AFFINITY_LABEL}=prefer {service}`{IN_STACK_FILE}"
+            ),
+            Remedy::SeparateSlots { service } => format!(
+                "run `docker service scale {service}=1`; or add `-{{{{.Task.Slot}}}}` to the name of its \
+                 volume or directory, after copying each replica's data to that name on its node"
+            ),
+            Remedy::RemoveEither {
+                services: [first, second],
+            } => format!(
+                "if service {first} replaces service {second}, run `docker service rm {second}`; \
+                 {SEPARATE_FILES}"
+            ),
+            Remedy::NameVolume { target } => format!(
+                "save a dump of any data that it has, and give the volume a name, as in {}",
+                shell_word(&format!("data:{target}"))
+            ),
             Remedy::ChooseAffinity => format!(
                 "give a proxy, a cache or a service on shared storage the label \
                  `{AFFINITY_LABEL}=prefer`, so that it moves, and a database \

@@ -3,6 +3,7 @@
 use super::Quoted;
 use crate::api::admin::AwaitedVolume;
 use crate::api::task::{is_full_disk, is_missing_image};
+use crate::storage::dir::remedy::shell_word;
 
 /// A change to a service or to the cluster, whose details the operator chooses.
 #[derive(Debug, Clone, PartialEq, Eq, strum_macros::Display)]
@@ -131,10 +132,10 @@ pub enum TaskRemedy {
 }
 
 impl TaskRemedy {
-    /// Returns the operator's two options for a volume whose data a restored host still lacks: copy
+    /// Returns the operator's two options for a volume whose data a host still lacks: copy
     /// the data back, or accept the volume as empty.
     pub fn for_awaited_volume(awaited: &AwaitedVolume) -> [TaskRemedy; 2] {
-        let volume = awaited.name.clone();
+        let volume = shell_word(&awaited.name);
         let place = match awaited.path.as_str() {
             "" => "that node".to_owned(),
             path => path.to_owned(),

@@ -29,7 +29,7 @@ use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, STABLE_AFTER, has_succeeded};
 use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey, group_by};
-use crate::services::model::volumes::spec::data_mounts;
+use crate::services::model::volumes::class::DataUse;
 use crate::services::model::workload::{Phase, Workload};
 use crate::storage::{By, Source, StoreError};
 
@@ -179,7 +179,7 @@ impl SlotHealth {
             }
 
             slot.has_settled |= TaskFacts::longest_run(task) >= SETTLING_TIME;
-            slot.has_written |= data_mounts(task.spec()).next().is_some()
+            slot.has_written |= DataUse::of_task(task).written().next().is_some()
                 && matches!(
                     task.status().state(),
                     TaskState::Starting | TaskState::Running

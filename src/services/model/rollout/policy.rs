@@ -8,7 +8,7 @@ use crate::api::types::update_config::{FailureAction, UpdateOrder};
 use crate::api::types::{Service, UpdateConfig};
 use crate::api::{defaults, time};
 use crate::services::model::tasks::lifecycle::SETTLING_TIME;
-use crate::services::model::volumes::spec::{allows_one_writer, is_database};
+use crate::services::model::volumes::class::{DataUse, Writers};
 use crate::services::model::workload::{Goal, Phase, Workload};
 
 /// The update or rollback configuration of a service, with defaults filled in.
@@ -69,7 +69,8 @@ fn requested_config(service: &Service) -> UpdateConfig {
 
 /// Returns true if a rollout stops first against its configuration, since it is of a database.
 pub(super) fn protects_database(service: &Service) -> bool {
-    requested_config(service).order() == UpdateOrder::StartFirst && is_database(service.spec())
+    requested_config(service).order() == UpdateOrder::StartFirst
+        && DataUse::of(service.spec()).writers() == Writers::OneServer
 }
 
 /// Returns the [requested configuration](requested_config), as far as it can be honoured.
@@ -82,7 +83,9 @@ fn config(service: &Service) -> UpdateConfig {
     }
 
     // With start-first, the old and the new task would write to the same volume at once.
-    if config.order() == UpdateOrder::StartFirst && allows_one_writer(service.spec()) {
+    if config.order() == UpdateOrder::StartFirst
+        && DataUse::of(service.spec()).writers() != Writers::Many
+    {
         config.set_order(UpdateOrder::StopFirst);
     }
     config

@@ -31,7 +31,7 @@ use crate::api::{release, task};
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
-use crate::services::model::volumes::spec::gives_up_data;
+use crate::services::model::volumes::class::DataUse;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::model::{budget, drain};
 use crate::storage::{Source, StoreError, StoreObject as _};
@@ -239,7 +239,8 @@ fn last_good(
     }
 
     // Another service may already be writing to a volume that the update has dropped.
-    if Workload::of(service).hold.is_none() && gives_up_data(previous.task(), service.spec().task())
+    if Workload::of(service).hold.is_none()
+        && DataUse::of(previous).gives_up_data(&DataUse::of(service.spec()))
     {
         return Ok(None);
     }

@@ -88,7 +88,10 @@ fn wait_reason(cause: Option<&Cause>) -> String {
 
     let kind: &str = cause.into();
     match cause {
-        Cause::Predecessor { task, .. } | Cause::OtherReplica(task) | Cause::Turn(task) => {
+        Cause::Predecessor { task, .. }
+        | Cause::OtherReplica(task)
+        | Cause::Turn(task)
+        | Cause::Rival(task) => {
             format!("{kind}: task {}", task.id)
         }
         Cause::Budget(shortage) => format!("{kind}: {shortage}"),

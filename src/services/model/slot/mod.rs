@@ -74,7 +74,7 @@
 //!    stay. An Engine briefly reports even an unhealthy container as running. A predecessor with the
 //!    last good spec is [kept](Change::Keep) even if it has yet to start.
 //! 9. **A task starts once its [`predecessors`] have stopped,** so that a database never runs beside
-//!    an earlier one that is still writing. A release command also waits for the other commands of
+//!    another one that is still writing. A release command also waits for the other commands of
 //!    its stack, because two migrations usually change the same database.
 //!
 //! **A service's [disruption budget](super::budget) limits all these rules.** While other replicas

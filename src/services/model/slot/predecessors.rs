@@ -1,12 +1,13 @@
 //! The tasks that must stop before another one may start.
 //!
 //! Two containers that write to the same files can corrupt them. A task therefore starts only after
-//! the nodes have reported the end of all its *predecessors*. There are three kinds:
+//! the nodes have reported the end of all its *predecessors*. There are four kinds:
 //!
 //! - The other tasks of its slot. The new `db.1` waits while the old `db.1` writes its last pages.
 //! - Tasks outside the slot that are stopping for good and write to the same data. After
 //!   `docker stack rm` and an immediate deploy, the new database belongs to another service than the
 //!   old one, but mounts the same volume.
+//! - For a database, each task that has a [claim](claims) on its files, whatever its service.
 //! - All old tasks of the service, if an update switches between a virtual IP and DNS round robin.
 //!   An Engine keeps the old mode until the last task that has it is gone.
 //!
@@ -17,7 +18,7 @@
 //!   no requests, so the overlap would risk the data for nothing.
 //! - A predecessor on a down node does not delay a task on another node, or no replica could ever
 //!   fail over. Whether a task may leave its data behind is the scheduler's decision. A writer on a
-//!   locked host does delay it, because that host is known to be running.
+//!   locked host does delay it, because that host is known to be running. So does a database on a share.
 //!
 //! The wait has no timeout, because a timeout could start a database beside one that still writes.
 //! It needs none either: an agent kills a container after its grace period, and a node that stops
@@ -34,6 +35,8 @@ use crate::services::model::rollout;
 use crate::services::model::rollout::fallback;
 use crate::services::model::tasks::eligibility::NodeRequirements;
 use crate::services::model::tasks::lifecycle::{SlotKey, may_be_running, writes_on_locked_host};
+use crate::services::model::volumes::claims;
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::model::volumes::spec::write_to_same_volume;
 use crate::services::model::wait::Cause;
 use crate::storage::{By, Source, StoreError};
@@ -62,6 +65,16 @@ pub(super) fn wait(
             }
             Cause::Predecessor { task, node }
         });
+    }
+
+    // A database of another replica does not stop by itself.
+    let is_other = |it: &&Arc<Task>| {
+        let is_own = (&it.service_id, it.slot) == (&task.service_id, task.slot)
+            && (task.slot != 0 || it.node_id == task.node_id);
+        !is_own && task::is_runnable(it)
+    };
+    if let Some(rival) = claims::rivals(source, task)?.iter().find(is_other) {
+        cause = Some(Cause::Rival(Arc::clone(rival)));
     }
 
     let mut watched: Vec<&Task> = awaited.iter().map(|other| &**other).collect();
@@ -102,6 +115,7 @@ pub(super) fn awaited(
             awaited.push(other);
         }
     }
+    awaited.extend(claims::rivals(source, task)?);
     Ok(awaited)
 }
 
@@ -154,7 +168,7 @@ fn may_run_beside(
         Some(_) => !is_orphaned,
         // The node was removed, but that may be undone before `task` is placed elsewhere or
         // replaced.
-        None => task::writes_to_mount(predecessor),
+        None => writes_to_mount(predecessor),
     })
 }
 
@@ -166,7 +180,7 @@ fn retired_writers(
     task: &Task,
 ) -> Result<Vec<Arc<Task>>, StoreError> {
     let mut writers = Vec::new();
-    if !task::writes_to_mount(task) {
+    if !writes_to_mount(task) {
         return Ok(writers);
     }
 
@@ -211,7 +225,7 @@ fn share_data(a: &Task, b: &Task) -> bool {
         && a.slot == b.slot
         && (a.slot != 0 || a.job_iteration.is_some() || a.node_id == b.node_id);
     if is_same_replica {
-        return task::writes_to_mount(a) && task::writes_to_mount(b);
+        return writes_to_mount(a) && writes_to_mount(b);
     }
     write_to_same_volume(a, b)
 }

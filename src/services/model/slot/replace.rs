@@ -23,7 +23,7 @@ use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::policy::stops_before_pull;
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::volumes::spec::{gives_up_data, has_exclusive_volume, is_database};
+use crate::services::model::volumes::class::{DataUse, Writers, writes_to_mount};
 use crate::services::model::wait::Cause;
 use crate::services::model::{drain, rollout};
 use crate::storage::{By, Source, StoreError};
@@ -117,17 +117,23 @@ pub(super) fn plan(
         trigger
     };
 
-    let is_exclusive = has_exclusive_volume(service, old, new);
+    let (old_data, data) = (DataUse::of_task(old), DataUse::of(service.spec()));
+    let is_exclusive =
+        old_data.has_exclusive_volume(&DataUse::of_task(new), task::replicas(service) == 1);
     // On two nodes, two tasks that write to files would each miss what the other writes.
-    let writes = task::writes_to_mount(old) || task::writes_to_mount(new);
-    let starts_first = match trigger {
-        Trigger::Update => rollout::is_start_first(service),
-        Trigger::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => {
-            !is_exclusive && !is_database(service.spec())
-        }
-        Trigger::Rebalance if service.spec().update.is_none() => !writes,
-        Trigger::Drain | Trigger::Rebalance => rollout::is_start_first(service) && !writes,
-    };
+    let writes = writes_to_mount(old) || writes_to_mount(new);
+    // An image that replaces a server's may be a server too, although we do not know it.
+    let is_server =
+        data.writers() == Writers::OneServer || (old_data.is_database() && !data.is_unguarded());
+    let starts_first = !is_server
+        && match trigger {
+            Trigger::Update => rollout::is_start_first(service),
+            Trigger::Drain if drain.as_ref().is_some_and(|drain| drain.start_first) => {
+                !is_exclusive && data.writers() == Writers::Many
+            }
+            Trigger::Rebalance if service.spec().update.is_none() => !writes,
+            Trigger::Drain | Trigger::Rebalance => rollout::is_start_first(service) && !writes,
+        };
 
     let order = if starts_first {
         Order::StartFirst
@@ -225,7 +231,7 @@ impl<'a> Replacement<'a> {
 
     /// Returns true if a stop-first update takes a writable mount away from the old task.
     pub(super) fn gives_up_data(&self) -> bool {
-        self.stops_first() && gives_up_data(self.old.spec(), self.new.spec())
+        self.stops_first() && DataUse::of_task(self.old).gives_up_data(&DataUse::of_task(self.new))
     }
 
     pub(super) fn may_overlap(&self) -> bool {
@@ -280,7 +286,7 @@ impl<'a> Replacement<'a> {
     /// Stops the old task once nothing else would keep the prepared successor from starting.
     pub(super) fn stop_first(&self, source: &impl Source) -> Result<Step, StoreError> {
         let mut awaited = predecessors::awaited(source, self.slot, self.new)?;
-        awaited.retain(|other| !task::is_runnable(other));
+        awaited.retain(|other| !task::is_runnable(other) || !self.slot.tasks.contains(other));
         let skips_preparation = self.old_can_serve() && stops_before_pull(&self.slot.service);
         let is_due = skips_preparation || has_reached(source, self.new, READY)?;
         if !awaited.is_empty() || !is_due {

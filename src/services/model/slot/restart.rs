@@ -179,7 +179,7 @@ pub(super) fn need(source: &impl Source, slot: &Slot, task: &Task) -> Result<Nee
     let node = source.get::<Node>(&task.node_id)?;
     let binding = binding(source, task)?;
     let is_lost = has_lost_node(&slot.service, task, node.as_deref(), &binding);
-    let is_unfit = node.is_some() && (was_evicted(task) || binding == Binding::Misplaced);
+    let is_unfit = binding == Binding::Misplaced || (node.is_some() && was_evicted(task));
     if !lifecycle::needs_restart(task, is_lost || is_unfit) {
         return Ok(Need::None);
     }

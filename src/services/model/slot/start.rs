@@ -15,8 +15,8 @@ use crate::services::model::rollout::target::{self, NewTaskReason, Target};
 use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::tasks::preparation;
-use crate::services::model::volumes::awaited;
 use crate::services::model::volumes::tasks::silent_home;
+use crate::services::model::volumes::{awaited, claims};
 use crate::services::model::wait::Cause;
 use crate::services::model::{release, rollout};
 use crate::storage::{Source, StoreError};
@@ -143,6 +143,11 @@ pub(super) fn obstacle(
     let awaited = predecessors::awaited(source, slot, task)?;
     if !awaited.is_empty() {
         return predecessors::wait(source, task, &awaited).map(Some);
+    }
+
+    // Only its node decides which files a database has.
+    if !task::is_placed(task) && claims::is_exclusive(source, task)? {
+        return Ok(Some(Step::wait(task, None, Wake::on([task]))));
     }
 
     // The remaining conditions apply only to release commands.

@@ -12,13 +12,14 @@ use crate::api::ids::new_id;
 use crate::api::task::{
     ASSIGNED, COMPLETE, NEW, READY, RUNNING, SHUTDOWN, has_stopped, is_completed_job_task,
     is_disconnected, is_down, is_down_drained_or_removed, is_drained, is_failing_to_prepare,
-    is_global, is_job, is_runnable, is_terminal, observed_state, writes_to_mount,
+    is_global, is_job, is_runnable, is_terminal, observed_state,
 };
 use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
 use crate::api::{pair, time};
 use crate::services::model::facts::{
     StopKind, TaskFacts, record_run, was_evicted, was_interrupted,
 };
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::model::volumes::tasks::{Verdict, before_edit};
 use crate::services::model::workload::iteration;
 use crate::storage::{By, Source, StoreError, Tx};

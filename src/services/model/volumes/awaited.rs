@@ -1,11 +1,12 @@
-//! The volumes whose data must be confirmed on a restored host before tasks may mount them.
+//! The volumes and directories whose data must be confirmed on a host that stands in for another.
 //!
 //! A host that restores a backup becomes the node that made it, and so the home of that node's
-//! databases. But their volumes may not have been copied, and the Engine would create empty ones.
+//! databases. A host also gets another node's homes by `swarmctl node replace`, and by joining again.
+//! But the data may not be there, and the databases would start empty.
 //!
-//! A restore therefore begins by recording each volume of that node as *awaited*, and no task that
-//! mounts an awaited volume is prepared. The host's `swarmd` then looks at the volumes, and the
-//! record of each one that has data is deleted. If `swarmd` never gets to look, the tasks wait.
+//! Each such volume is therefore first recorded as *awaited*, and no task that mounts an awaited volume
+//! is prepared. The host's `swarmd` then looks at the volumes, and the record of each one that has data
+//! is deleted. If `swarmd` never gets to look, the tasks wait.
 //!
 //! ```text
 //!               no data              `volume accept`
@@ -20,12 +21,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::class::names::depends_on_node;
 use super::decision::Decision;
 use super::spec::Replica;
 use super::{pin, stored, tasks};
 use crate::api::admin::awaited_volume::State;
-use crate::api::admin::{AwaitedVolume, LocalVolume};
-use crate::api::naming::{is_directory, node_display_name};
+use crate::api::admin::{AwaitedVolume, LocalVolume, VolumeDevice};
+use crate::api::naming::node_display_name;
 use crate::api::task;
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::TaskFacts;
@@ -68,10 +70,10 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
         {
             // If the volume's location is recorded, ignore old tasks: the data may have moved to
             // another node since they ran.
-            let is_recorded =
-                !replica.writable.is_empty() && stored::policy(view, &service)?.is_recorded();
+            let policy = stored::policy(view, &service)?;
+            let is_recorded = !replica.writable.is_empty() && policy.is_recorded();
             if task::is_runnable(&task) || TaskFacts::is_suspended(&task) || !is_recorded {
-                for name in replica.volumes() {
+                for name in replica.volumes().filter(|name| policy.is_local(name)) {
                     let entry = services_by_volume.entry(name.clone());
                     entry.or_insert_with(|| replica.service.clone());
                 }
@@ -79,24 +81,29 @@ pub(crate) fn expected_on(view: &ReadTx, node_id: &str) -> Result<Vec<AwaitedVol
         }
     }
 
-    // A host directory is not checked. An Engine does not create one, so a task without it fails.
-    services_by_volume.retain(|name, _| !is_directory(name));
-    for name in names_on(view, node_id)? {
-        services_by_volume.remove(&name);
+    let known = names_on(view, node_id)?;
+    let mut records = Vec::new();
+    for (name, service) in services_by_volume {
+        if !known.contains(&name) && can_be_checked(view, &name)? {
+            records.push(AwaitedVolume {
+                name,
+                service,
+                node_id: node_id.to_owned(),
+                ..AwaitedVolume::default()
+            });
+        }
     }
-
-    let records = services_by_volume
-        .into_iter()
-        .map(|(name, service)| AwaitedVolume {
-            name,
-            service,
-            node_id: node_id.to_owned(),
-            ..AwaitedVolume::default()
-        });
-    Ok(records.collect())
+    Ok(records)
 }
 
-/// Returns the names of a restored node's volumes whose data has yet to be confirmed.
+/// Returns false for a share that only a label makes local, and so does not have to be copied, and for a
+/// name that the host would have to expand.
+pub(crate) fn can_be_checked(source: &impl Source, name: &str) -> Result<bool, StoreError> {
+    let device = source.get_record::<VolumeDevice>(name)?;
+    Ok(device.is_none_or(|it| it.is_local) && !depends_on_node(name))
+}
+
+/// Returns the names of a node's volumes whose data has yet to be confirmed.
 pub(crate) fn names_on(
     source: &impl Source,
     node_id: &str,
@@ -140,7 +147,7 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
         let Some(replica) = Replica::of_service(service, 1) else {
             return;
         };
-        for name in replica.volumes() {
+        for name in replica.mounted() {
             let users = users_by_volume.entry(name.clone()).or_default();
             users.insert(replica.service.clone());
         }
@@ -156,7 +163,7 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
         |desired: i32, observed: i32| desired <= task::COMPLETE && observed <= task::READY;
     view.each_task_in_states(is_waiting, |task| {
         if let Some(replica) = unstarted_replica(task) {
-            for name in replica.volumes() {
+            for name in replica.mounted() {
                 let users = users_by_volume.entry(name.clone()).or_default();
                 users.insert(replica.service.clone());
             }
@@ -180,7 +187,7 @@ pub(crate) fn list_with_users(view: &ReadTx) -> Result<Vec<AwaitedVolume>, Store
 pub(crate) fn would_mount(task: &Task, names: &BTreeSet<String>) -> bool {
     !names.is_empty()
         && unstarted_replica(task)
-            .is_some_and(|replica| replica.volumes().any(|name| names.contains(name)))
+            .is_some_and(|replica| replica.mounted().any(|name| names.contains(name)))
 }
 
 /// Returns a volume that keeps the task from being prepared. Even a container that only reads and
@@ -192,7 +199,7 @@ pub(crate) fn of_task(
     let Some(replica) = unstarted_replica(task) else {
         return Ok(None);
     };
-    for name in replica.volumes() {
+    for name in replica.mounted() {
         for volume in list(source, Query::awaited_named(name))? {
             if may_belong_on(source, task, &volume.node_id)? {
                 return Ok(Some(volume));
@@ -221,7 +228,10 @@ fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<boo
             return Ok(bound.allows(node_id));
         }
         Decision::Prefer(homes) => homes.first().is_some_and(|home| home.node_id == node_id),
-        Decision::Anywhere { .. } | Decision::Conflict(_) | Decision::AwaitHome { .. } => false,
+        Decision::Anywhere { .. }
+        | Decision::Conflict(_)
+        | Decision::Outdated { .. }
+        | Decision::AwaitHome { .. } => false,
     };
 
     let constraints = &task.spec().placement().constraints;
@@ -229,7 +239,7 @@ fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<boo
     Ok(is_home || node.is_some_and(|node| pin::admits(constraints, &node)))
 }
 
-/// Lets tasks mount a volume on a restored node, by deleting the record that blocks them, if any.
+/// Lets tasks mount a volume on a node, by deleting the record that blocks them, if any.
 pub(crate) fn end(tx: &mut Tx, node_id: &str, name: &str) -> Result<(), StoreError> {
     tx.delete_record::<AwaitedVolume>((node_id, name))
 }

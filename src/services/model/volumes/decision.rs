@@ -9,8 +9,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use super::class::Affinity;
 use super::copy::{DataCopy, Since};
-use super::spec::{Affinity, Policy, Replica, Scale};
+use super::spec::{Policy, Replica, Scale};
 use crate::api::admin::VolumePin;
 use crate::api::naming::{describe_volumes, is_directory};
 
@@ -62,6 +63,9 @@ pub(crate) enum Decision {
     Pinned { node_id: String, leaves: Vec<Home> },
     /// The task cannot run anywhere, because its volumes are on these different nodes.
     Conflict(Vec<Home>),
+    /// The task cannot run on its `home`, because it would read an outdated or empty volume there. That
+    /// volume is written on `input`.
+    Outdated { home: Home, input: Home },
     /// The job's task must wait until `service`, which writes to the job's `volume`, has a node.
     AwaitHome { service: String, volume: String },
 }
@@ -76,7 +80,7 @@ impl Decision {
             Decision::Require(Home { node_id, .. }) | Decision::Pinned { node_id, .. } => {
                 node_id == node
             }
-            Decision::Conflict(_) | Decision::AwaitHome { .. } => false,
+            Decision::Conflict(_) | Decision::Outdated { .. } | Decision::AwaitHome { .. } => false,
         }
     }
 }
@@ -88,12 +92,16 @@ pub(super) struct Facts<'a> {
     /// The name of each writable volume and the nodes that have a copy of it, the current one
     /// first.
     pub copies: Vec<(&'a str, Cow<'a, [DataCopy]>)>,
+    /// The replica's homes in the volumes that it no longer mounts. They count only if it is stateful
+    /// and has no [other home](Facts::homes), so they may be left out otherwise.
+    pub former: Vec<(&'a str, DataCopy)>,
     /// The operator's constraint of the service to a single node, if it applies to the task.
     pub pin: Option<&'a VolumePin>,
 }
 
 /// Another service's use of one of a task's volumes.
 pub(super) struct Neighbor {
+    /// The task's own name for the volume. The other service may mount a path above or below it.
     pub volume: String,
     pub service: String,
     pub stack: Option<String>,
@@ -101,15 +109,7 @@ pub(super) struct Neighbor {
 }
 
 pub(super) enum NeighborData {
-    Home {
-        home: Home,
-        /// Whether the service exists and still mounts the volume.
-        is_current: bool,
-        /// Whether the node exists and fails the constraints of the task that is to be placed.
-        is_excluded: bool,
-        /// Whether the node exists and accepts tasks.
-        is_available: bool,
-    },
+    Home(NeighborHome),
     /// The node on which a job or a one-off command has written to the volume, as when loading a
     /// dump. A node where a service keeps that volume's data takes precedence.
     Filled(Home),
@@ -119,11 +119,38 @@ pub(super) enum NeighborData {
     Pending,
 }
 
+/// The node on which another service keeps the data of a volume.
+pub(super) struct NeighborHome {
+    pub home: Home,
+    pub since: Since,
+    /// Whether the service exists and still mounts the volume.
+    pub is_current: bool,
+    /// Whether the data awaits a successor even in another stack: the node exists, and its service has
+    /// given the data up, or the task is that service's canary.
+    pub is_offered: bool,
+    /// Whether the node exists and fails the constraints of the task that is to be placed.
+    pub is_excluded: bool,
+    /// Whether the node exists and accepts tasks.
+    pub is_available: bool,
+    /// Whether the service requires its data. A service that only prefers it accepts copies that differ.
+    pub is_strict: bool,
+    /// The nodes on which the service has left copies behind.
+    pub left_node_ids: Vec<String>,
+}
+
+impl Neighbor {
+    pub(super) fn home(&self) -> Option<&NeighborHome> {
+        match &self.data {
+            NeighborData::Home(home) => Some(home),
+            NeighborData::Filled(_) | NeighborData::Hint(_) | NeighborData::Pending => None,
+        }
+    }
+}
+
 /// Decides which nodes a task's local volumes allow. `neighbors` finds the other services that use
 /// those volumes. It is called lazily, since a database that must run with its own data ignores
 /// them.
 pub(super) fn decide(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) -> Decision {
-    let affinity = facts.policy.affinity();
     if !facts.policy.is_recorded() {
         return Decision::ANYWHERE;
     }
@@ -131,8 +158,33 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) -
         return decide_for_job(facts, &without_output(facts, neighbors()));
     }
 
-    // The replica's own data decides, unless it has none or an operator has moved it elsewhere.
-    let own = facts.homes();
+    let decision = decide_for_replica(facts, &neighbors);
+    if let Decision::Require(home) = &decision
+        && let Some(input) = outdated_input(facts, home, &neighbors)
+    {
+        // The output of a one-off dump is no state, so that goes to its input.
+        if facts.policy.is_one_off && facts.replica.is_reader() {
+            return Decision::Require(input);
+        }
+        let home = home.clone();
+        return Decision::Outdated { home, input };
+    }
+    decision
+}
+
+/// Decides by a replica's own data, unless it has none or an operator has moved it elsewhere.
+///
+/// If its current mounts have no home, its newest former one counts. The operator may have copied the
+/// volume to a new name on that node, or bound the directory's parent instead.
+fn decide_for_replica(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) -> Decision {
+    let mut own = facts.homes();
+    let has_current_home = !own.is_empty();
+    if !has_current_home && facts.replica.is_stateful(facts.policy) && !facts.policy.is_one_off {
+        let newest = facts.former.iter().max_by_key(|(_, copy)| copy.since);
+        let is_there = |copy: &DataCopy| newest.is_some_and(|it| it.1.node_id == copy.node_id);
+        let former = facts.former.iter().filter(|(_, copy)| is_there(copy));
+        own.extend(former.map(|(volume, copy)| (*volume, copy)));
+    }
     if own.is_empty() {
         return decide_without_home(facts, &neighbors());
     }
@@ -140,29 +192,20 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) -
         return pinned;
     }
 
-    // A backup container moves with its database, and leaves its earlier archives behind.
-    if facts.replica.follows_input(facts.policy) {
-        let mut writers = neighbors();
-        writers.retain(|it| {
-            let is_current = matches!(
-                it.data,
-                NeighborData::Home {
-                    is_current: true,
-                    ..
-                }
-            );
-            is_current && !is_directory(&it.volume)
-        });
-        let (inputs, _) = follow(facts, &writers);
-        let is_here = |input: &Home| own.iter().any(|(_, copy)| copy.node_id == input.node_id);
-        if !inputs.is_empty() && !inputs.iter().any(is_here) {
-            return decide_without_home(facts, &writers);
-        }
-    }
-
     let homes = own.iter().map(|(volume, copy)| Home::new(volume, copy));
-    if affinity == Affinity::Require {
-        return require_all(by_node(homes));
+    if facts.policy.affinity() == Affinity::Require {
+        // Another service may have filled the newly mounted volume on another node. Only the operator
+        // knows which of the two has the data.
+        let mut filled = Vec::new();
+        if !has_current_home {
+            filled = follow(facts, &neighbors()).0;
+            let is_state = |name: &String| !is_directory(name) && facts.replica.writes(name);
+            filled.retain(|home| home.volumes.iter().any(is_state));
+        }
+        if filled.iter().any(|it| it.node_id == own[0].1.node_id) {
+            filled.clear();
+        }
+        return require_all(by_node(filled.into_iter().take(1).chain(homes)));
     }
 
     // With `prefer`, fall back to the task's older copies, and then to other services' data.
@@ -174,6 +217,45 @@ pub(super) fn decide(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) -
     });
     let (followed, _) = follow(facts, &neighbors());
     Decision::Prefer(by_node(homes.chain(older).chain(followed)))
+}
+
+/// Returns the home of a named volume that the replica reads, if its writer requires that data and the
+/// replica's `home` lacks it. A backup container would archive an outdated or empty volume for ever.
+///
+/// The operator can accept that by naming the node in a constraint. A database does not wait either: it
+/// reads certificates, and an outage would cost more than an old copy of those.
+fn outdated_input(
+    facts: &Facts<'_>,
+    home: &Home,
+    neighbors: impl Fn() -> Vec<Neighbor>,
+) -> Option<Home> {
+    let replica = facts.replica;
+    let mut inputs = replica.read_only.iter().filter(|it| !is_directory(it));
+    if inputs.clone().next().is_none()
+        || replica.names_node()
+        || replica.database(facts.policy).is_some()
+    {
+        return None;
+    }
+
+    let neighbors = neighbors();
+    let (followed, _) = follow(facts, &neighbors);
+    let is_missed = |writer: &&NeighborHome| {
+        let is_followed = followed.iter().any(|it| it.node_id == writer.home.node_id);
+        writer.is_strict
+            && (writer.left_node_ids.contains(&home.node_id)
+                || (is_followed && replica.is_reader()))
+    };
+    inputs.find_map(|volume| {
+        let of_volume = neighbors.iter().filter(|it| it.volume == *volume);
+        let mut writers = of_volume
+            .filter_map(Neighbor::home)
+            .filter(|it| it.is_current);
+        if writers.clone().any(|it| it.home.node_id == home.node_id) {
+            return None;
+        }
+        Some(writers.find(is_missed)?.home.clone())
+    })
 }
 
 impl Facts<'_> {
@@ -264,6 +346,9 @@ fn decide_without_home(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
 /// - A service whose home the replica's constraints exclude. Two databases that are constrained to
 ///   different zones may both call their volume `data`. But a service of the same stack that no
 ///   longer has the volume was probably renamed, so only a pin lets the replica leave its data.
+///
+/// The first two do not hold for data that a service has given up, and no other has taken over. Its
+/// stack may have been deployed again under another name.
 fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>) {
     let mut shared: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for neighbor in neighbors.iter().filter(|it| !is_directory(&it.volume)) {
@@ -273,54 +358,67 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
     let volumes = facts.replica.volumes();
     let named_count = volumes.filter(|name| !is_directory(name)).count();
 
-    // Rank the nodes by who wrote the data there: services that still mount the volume, then
-    // services that once did, and then jobs.
-    let mut current = Vec::new();
-    let mut former = Vec::new();
-    let mut filled = Vec::new();
-    let mut excluded = Vec::new();
+    // Rank the nodes by the kind of the data. A renamed database goes to what it writes to, although a
+    // service on another node writes the certificates that it reads. But a backup container goes to
+    // the volume that it reads, although a service on another node also has `/backups`.
+    //
+    // Then rank them by who wrote there: services that still mount the volume, then services that once
+    // did, the newest first, then jobs, and last the services whose node is excluded.
+    let mut ranked = Vec::new();
     let mut hints = Vec::new();
     for neighbor in neighbors {
-        let mounts_no_other = !is_directory(&neighbor.volume)
-            && shared[neighbor.service.as_str()].len() == named_count;
+        let is_named = !is_directory(&neighbor.volume);
+        let mounts_no_other = is_named && shared[neighbor.service.as_str()].len() == named_count;
         let is_same_stack = neighbor.stack.is_some() && neighbor.stack == facts.policy.stack;
-        if !(mounts_no_other || is_same_stack || neighbor.service == facts.replica.service) {
+        let is_related =
+            mounts_no_other || is_same_stack || neighbor.service == facts.replica.service;
+        if !is_related && !is_up_for_adoption(neighbor, neighbors) {
             continue;
         }
 
-        match &neighbor.data {
-            NeighborData::Home {
-                home,
-                is_excluded: true,
-                is_current: false,
-                ..
-            } if is_same_stack && !facts.replica.names_node() => excluded.push(home.clone()),
-            NeighborData::Home {
-                is_excluded: true, ..
+        let (home, writer, since) = match &neighbor.data {
+            NeighborData::Home(it) if !it.is_excluded && it.is_current => (&it.home, 0, None),
+            NeighborData::Home(it) if !it.is_excluded => (&it.home, 1, Some(it.since)),
+            NeighborData::Filled(home) => (home, 2, None),
+            NeighborData::Home(it)
+                if !it.is_current && is_same_stack && !facts.replica.names_node() =>
+            {
+                (&it.home, 3, None)
             }
-            | NeighborData::Pending => {}
-            NeighborData::Home { home, .. } | NeighborData::Filled(home)
-                if facts.pin.is_some_and(|pin| pin.node_id != home.node_id) => {}
-            NeighborData::Home {
-                home,
-                is_current: true,
-                ..
-            } => current.push(home.clone()),
-            NeighborData::Home { home, .. } => former.push(home.clone()),
-            NeighborData::Filled(home) => filled.push(home.clone()),
-            NeighborData::Hint(node_id) => hints.push(node_id.clone()),
+            NeighborData::Home(_) | NeighborData::Pending => continue,
+            NeighborData::Hint(node_id) => {
+                hints.push(node_id.clone());
+                continue;
+            }
+        };
+        let kind = match (facts.replica.writes(&neighbor.volume), is_named) {
+            (true, true) => 0,
+            (true, false) if writer > 0 || !facts.replica.is_reader() => 1,
+            (false, true) => 2,
+            (true, false) => 3,
+            (false, false) => 4,
+        };
+        if facts.pin.is_none_or(|pin| pin.node_id == home.node_id) {
+            ranked.push(((kind, writer, Reverse(since)), home.clone()));
         }
     }
 
-    // But the kind of the data counts for more. A renamed database goes to the volume that it writes
-    // to, although a service on another node writes the certificates that it reads.
-    let mut homes = Vec::from_iter([current, former, filled, excluded].into_iter().flatten());
-    homes.sort_by_key(|home| {
-        let is_written = home.volumes.iter().any(|name| facts.replica.writes(name));
-        let is_state = is_written && !facts.replica.follows_input(facts.policy);
-        (!is_state, home.is_of_directories())
-    });
-    (by_node(homes), hints)
+    ranked.sort_by_key(|(rank, _)| *rank);
+    (by_node(ranked.into_iter().map(|(_, home)| home)), hints)
+}
+
+/// Returns true if a neighbor's data [is offered](NeighborHome::is_offered), and no other service uses
+/// it by now.
+fn is_up_for_adoption(neighbor: &Neighbor, all: &[Neighbor]) -> bool {
+    let Some(offer) = neighbor.home().filter(|it| it.is_offered) else {
+        return false;
+    };
+    let mut users = all.iter().filter_map(Neighbor::home);
+    !users.any(|it| {
+        it.is_current
+            && !it.is_offered
+            && (&it.home.node_id, &it.home.volumes) == (&offer.home.node_id, &offer.home.volumes)
+    })
 }
 
 /// Drops the other users of the directories that a job writes to, if the job has other data to
@@ -328,7 +426,7 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
 fn without_output(facts: &Facts<'_>, mut neighbors: Vec<Neighbor>) -> Vec<Neighbor> {
     let is_output = |it: &Neighbor| is_directory(&it.volume) && facts.replica.writes(&it.volume);
     let is_followed =
-        |it: &Neighbor| matches!(it.data, NeighborData::Home { .. } | NeighborData::Pending);
+        |it: &Neighbor| matches!(it.data, NeighborData::Home(_) | NeighborData::Pending);
     if neighbors.iter().any(|it| is_followed(it) && !is_output(it)) {
         neighbors.retain(|it| !is_output(it));
     }
@@ -355,23 +453,8 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     let mut ties = Vec::new();
     for neighbor in neighbors {
         match &neighbor.data {
-            NeighborData::Home {
-                home,
-                is_current,
-                is_excluded,
-                is_available,
-            } => {
-                let candidates = if *is_current {
-                    &mut current
-                } else {
-                    &mut former
-                };
-                candidates.push(Candidate {
-                    home,
-                    is_excluded: *is_excluded,
-                    is_available: *is_available,
-                });
-            }
+            NeighborData::Home(it) if it.is_current => current.push((&*neighbor.volume, it)),
+            NeighborData::Home(it) => former.push((&*neighbor.volume, it)),
             NeighborData::Filled(Home { node_id, .. }) | NeighborData::Hint(node_id) => {
                 ties.push(node_id.clone());
             }
@@ -392,7 +475,7 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         .into_iter()
         .map(|(volume, copy)| Home::new(volume, copy))
         .collect();
-    own.retain(|own| followed.iter().all(|home| home.volumes != own.volumes));
+    own.retain(|own| followed.iter().all(|(volume, _)| own.volumes != [*volume]));
 
     // Only the job's own label lets it run away from the data of the services whose volumes it
     // mounts. Otherwise every dump in a cluster whose default is `prefer` could run on an empty
@@ -403,7 +486,12 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
         facts.policy.label
     };
 
-    let mut homes = by_node(followed.into_iter().chain(own));
+    let mut homes = by_node(
+        followed
+            .into_iter()
+            .map(|(_, it)| it.home.clone())
+            .chain(own),
+    );
     if homes.is_empty() {
         ties.extend(facts.current_copies().map(|(_, copy)| copy.node_id.clone()));
         return Decision::Anywhere { ties };
@@ -420,33 +508,28 @@ fn decide_for_job(facts: &Facts<'_>, neighbors: &[Neighbor]) -> Decision {
     require_all(homes)
 }
 
-/// A node on which a service keeps one of a job's volumes.
-struct Candidate<'a> {
-    home: &'a Home,
-    is_excluded: bool,
-    is_available: bool,
-}
+/// One of a job's volumes, and a node on which a service keeps it.
+type Candidate<'a> = (&'a str, &'a NeighborHome);
 
 /// Returns the homes that a job needs, where one of its volumes has several.
 ///
 /// The job's constraints choose among the homes of a volume. Of the remaining homes of a directory,
 /// any will do, since a path such as `/backups` is often on each node for a reason of its own.
-fn choose_for_job(mut candidates: Vec<Candidate<'_>>) -> Vec<Home> {
-    let reachable: BTreeSet<&[String]> = candidates
-        .iter()
-        .filter(|it| !it.is_excluded)
-        .map(|it| it.home.volumes.as_slice())
-        .collect();
-    candidates.retain(|it| !it.is_excluded || !reachable.contains(it.home.volumes.as_slice()));
+fn choose_for_job(mut candidates: Vec<Candidate<'_>>) -> Vec<Candidate<'_>> {
+    let allowed = candidates.iter().filter(|(_, it)| !it.is_excluded);
+    let reachable: BTreeSet<&str> = allowed.map(|(volume, _)| *volume).collect();
+    candidates.retain(|(volume, it)| !it.is_excluded || !reachable.contains(volume));
 
     // The best node has the most of the job's volumes, and accepts tasks.
-    let mut volumes_by_node: BTreeMap<&str, BTreeSet<&[String]>> = BTreeMap::new();
-    for Candidate { home, .. } in &candidates {
-        let volumes = volumes_by_node.entry(&home.node_id).or_default();
-        volumes.insert(&home.volumes);
+    let mut volumes_by_node: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for &(volume, it) in &candidates {
+        volumes_by_node
+            .entry(&it.home.node_id)
+            .or_default()
+            .insert(volume);
     }
-    let mut ranked: Vec<&Candidate<'_>> = candidates.iter().collect();
-    ranked.sort_by_key(|it| {
+    let mut ranked = candidates.clone();
+    ranked.sort_by_key(|&(_, it)| {
         let node_id = it.home.node_id.as_str();
         (
             Reverse(volumes_by_node[node_id].len()),
@@ -454,15 +537,14 @@ fn choose_for_job(mut candidates: Vec<Candidate<'_>>) -> Vec<Home> {
             node_id,
         )
     });
-    let mut best_nodes: BTreeMap<&[String], &str> = BTreeMap::new();
-    for Candidate { home, .. } in ranked {
-        best_nodes.entry(&home.volumes).or_insert(&home.node_id);
+    let mut best_nodes: BTreeMap<&str, &str> = BTreeMap::new();
+    for (volume, it) in ranked {
+        best_nodes.entry(volume).or_insert(&it.home.node_id);
     }
 
-    let homes = candidates.iter().map(|it| it.home).filter(|home| {
-        !home.is_of_directories() || best_nodes[home.volumes.as_slice()] == home.node_id
-    });
-    homes.cloned().collect()
+    candidates
+        .retain(|(volume, it)| !is_directory(volume) || best_nodes[volume] == it.home.node_id);
+    candidates
 }
 
 fn require_all(homes: Vec<Home>) -> Decision {
@@ -527,6 +609,11 @@ impl fmt::Display for Decision {
             Decision::Conflict(homes) => {
                 write!(f, "requires {}, but can run on only one node", list(homes))
             }
+            Decision::Outdated { home, input } => write!(
+                f,
+                "requires {home}, but would read old data there: service {} writes to {input}",
+                input.service
+            ),
             Decision::AwaitHome { service, volume } => {
                 let volume = describe_volumes(&[volume]);
                 write!(

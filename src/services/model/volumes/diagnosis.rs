@@ -1,11 +1,12 @@
 //! Diagnoses and remedies for tasks that are separated from the data of their local volumes.
 
+use super::class::{Affinity, DataUse};
 use super::decision::{Decision, Home};
 use super::homes::{Homes, LeftData, MissedData};
-use super::spec::{Affinity, Replica, is_database, names_node};
+use super::spec::{Replica, names_node};
 use crate::api::constraint::Constraint;
 use crate::api::task;
-use crate::api::types::{Service, ServiceSpec};
+use crate::api::types::{Service, ServiceSpec, Task};
 use crate::services::model::remedy::{NodeRef, Remedy};
 
 /// A description of how a task is separated from its volume's data, with the remedies.
@@ -155,26 +156,54 @@ fn has_chosen(spec: &ServiceSpec) -> bool {
     Affinity::labelled(spec).is_some() || names_node(spec.task())
 }
 
-/// Returns the remedy for a task that waits for a directory which may be a share that only the
-/// workers mount. The managers cannot see that.
-pub(crate) fn declare_shared(service: &Service, home: &Home) -> Option<Remedy> {
+/// Returns the remedies that start a `task` away from its `home`. Those that give up the data are left
+/// out unless `is_lost` is set.
+///
+/// The affinity `prefer` suits a directory on a share that the managers cannot see, and a proxy or a
+/// cache with one replica. With several, it would let each of them start on an empty volume in turn.
+pub(crate) fn leave(
+    homes: &Homes,
+    service: &Service,
+    task: &Task,
+    home: &Home,
+    is_lost: bool,
+) -> Vec<Remedy> {
     let spec = service.spec();
-    (home.is_of_directories() && !has_chosen(spec)).then(|| Remedy::DeclareShared {
-        service: spec.annotations().name.clone(),
-        is_database: is_database(spec),
-    })
+    let name = spec.annotations().name.clone();
+    let is_single = task::is_replicated(service) && task::replicas(service) == 1;
+    let may_prefer = is_lost && is_single && !DataUse::of(spec).is_database();
+
+    let mut remedies = Vec::new();
+    match (has_chosen(spec), may_prefer) {
+        (false, true) => remedies.push(Remedy::Prefer { service: name }),
+        (false, false) if home.is_of_directories() => {
+            remedies.push(Remedy::DeclareShared { service: name })
+        }
+        _ => {}
+    }
+
+    // A home in a volume that the replica no longer mounts would hold it next.
+    if is_lost {
+        let mut all = home.clone();
+        let mut others =
+            homes.volumes_on(&task.service_annotations().name, task.slot, &home.node_id);
+        others.retain(|volume| !home.volumes.contains(volume));
+        all.volumes.append(&mut others);
+        remedies.push(release(&all));
+    }
+    remedies
 }
 
-/// Returns the remedies that start a task without its data. The affinity `prefer` is suggested only
-/// for a single replica without an affinity label or a node constraint. With several replicas, it
-/// would let each of them start on an empty volume in turn.
-pub(crate) fn leave(service: &Service, home: &Home) -> impl Iterator<Item = Remedy> {
-    let spec = service.spec();
-    let is_single = task::is_replicated(service) && task::replicas(service) == 1;
-    let prefer = (is_single && !has_chosen(spec)).then(|| Remedy::Prefer {
-        service: spec.annotations().name.clone(),
-    });
-    prefer.into_iter().chain([release(home)])
+/// Returns the two ways out for a replica that would read an outdated copy on its `home`: to stay with
+/// that copy, or to follow its writer and leave its own data.
+pub(crate) fn resolve_outdated(homes: &Homes, service: &Service, home: &Home) -> Vec<Remedy> {
+    let follow = Remedy::FollowInput {
+        service: service.spec().annotations().name.clone(),
+        replicas: task::replicas(service),
+        volumes: home.volumes.clone(),
+        node: node_of(home),
+    };
+    vec![pin(homes, service, home), follow]
 }
 
 /// Returns the remedies for a task whose data is on several nodes. A job owns none of that data, so

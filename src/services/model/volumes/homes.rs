@@ -6,12 +6,16 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::path::Path;
 use std::sync::Arc;
 
+use super::class::{Affinity, Place, image_name};
 use super::copy::{DataCopy, Since, home_of};
-use super::decision::{Decision, Facts, Home, Neighbor, NeighborData, by_node, decide};
+use super::decision::{
+    Decision, Facts, Home, Neighbor, NeighborData, NeighborHome, by_node, decide,
+};
 use super::maintenance::{Key, MaintenanceOp, choose_evictions};
-use super::spec::{Affinity, Policy, Replica, Scale};
+use super::spec::{Policy, Replica, Scale};
 use super::stored::{self, SlotData};
 use super::{pin, tasks};
 use crate::api::admin::{LocalVolume, SharedDirectories, VolumePin};
@@ -50,8 +54,12 @@ pub(crate) struct Homes {
     services: HashMap<String, Owner>,
     /// The names of the services whose replica 1 writes to a volume, by volume name. One-off
     /// commands are left out, since no task waits for them.
-    writers: HashMap<String, BTreeSet<String>>,
+    writers: BTreeMap<String, BTreeSet<String>>,
     entries: BTreeMap<Key, Entry>,
+    /// The service, slot and volume of each entry that has a home.
+    by_replica: BTreeSet<(String, u64, String)>,
+    /// The IDs of the runnable tasks that have a database, by the identity of its files on one node.
+    databases: HashMap<String, BTreeSet<Arc<str>>>,
     /// The recorded constraints with which operators move services to one node, by service name.
     pins: HashMap<String, VolumePin>,
     /// The directories that are on network storage, by service name.
@@ -188,9 +196,7 @@ impl Writers<'_> {
 
         (home.service != reader.service).then(|| MissedData {
             data: Home::new(volume, home),
-            is_followed: followed.is_some()
-                && (reader.writable.is_empty()
-                    || (reader.follows_input(policy) && !is_directory(volume))),
+            is_followed: followed.is_some() && reader.local_writable(policy).next().is_none(),
         })
     }
 }
@@ -240,11 +246,10 @@ impl Homes {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
 
-        let with_options = replicas.iter().flat_map(|replica| &replica.with_options);
-        let volumes = replicas.iter().flat_map(Replica::volumes);
-        let volumes: BTreeSet<_> = volumes.chain(with_options).collect();
-        for volume in volumes {
-            let query = Query::volumes_named(volume);
+        let volumes = replicas.iter().flat_map(Replica::mounted);
+        let named = BTreeSet::from_iter(volumes).into_iter();
+        let own = Query::volumes_of(&service.spec().annotations().name);
+        for query in named.map(|name| Query::volumes_named(name)).chain([own]) {
             view.each_record(query, |stored| homes.observe_volume(None, Some(stored)))?;
         }
         if let Some(pin) = view.get_record::<VolumePin>(&service.spec().annotations().name)? {
@@ -346,6 +351,10 @@ impl Homes {
         Policy::new(service.spec(), &self.cluster, shared)
     }
 
+    pub(super) fn policy_of(&self, service: &str) -> Option<&Policy> {
+        Some(&self.services.get(service)?.policy)
+    }
+
     pub(crate) fn remove_service(&mut self, service: &Service) {
         self.take_owner(&service.spec().annotations().name);
     }
@@ -434,6 +443,12 @@ impl Homes {
             if entry.copies != copies {
                 self.growth += usize::from(entry.copies.is_empty());
                 self.has_new_copies = true;
+                let replica = (key.service.clone(), key.slot, key.volume.clone());
+                if home_of(&copies).is_some() {
+                    self.by_replica.insert(replica);
+                } else {
+                    self.by_replica.remove(&replica);
+                }
                 entry.copies = copies;
                 // Save memory: most volumes are on one node, and stay in the index long after their
                 // service is gone.
@@ -475,6 +490,7 @@ impl Homes {
             }
 
             self.check_recorded(vec![task.id.as_str().into()]);
+            self.check_crowding(&task.id);
         }
     }
 
@@ -495,6 +511,12 @@ impl Homes {
         if let Some(owner) = self.services.get_mut(&replica.service) {
             owner.task_ids.insert(Arc::clone(&task_id));
         }
+        if let Some(files) = replica.any_database().and_then(|it| it.files.clone()) {
+            self.databases
+                .entry(files)
+                .or_default()
+                .insert(Arc::clone(&task_id));
+        }
 
         let user = User {
             service_id: task.service_id.clone(),
@@ -513,6 +535,13 @@ impl Homes {
             return;
         };
         self.prepared.remove(task_id);
+        if let Some(files) = replica.any_database().and_then(|it| it.files.as_ref())
+            && let Some(task_ids) = self.databases.get_mut(files)
+            && task_ids.remove(task_id)
+            && task_ids.is_empty()
+        {
+            self.databases.remove(files);
+        }
 
         let mut survivors = Vec::new();
         for volume in replica.volumes() {
@@ -598,13 +627,65 @@ impl Homes {
         };
         let mut neighbors = self.neighbors(&facts);
         neighbors.retain(|neighbor| neighbor.service != replica.service);
-        let homes = neighbors
-            .into_iter()
-            .filter_map(|neighbor| match neighbor.data {
-                NeighborData::Home { home, .. } => Some(home),
-                NeighborData::Filled(_) | NeighborData::Hint(_) | NeighborData::Pending => None,
-            });
-        homes.collect()
+        let homes = neighbors.iter().filter_map(Neighbor::home);
+        homes.map(|it| it.home.clone()).collect()
+    }
+
+    /// Returns the nodes on which another replica has the files of a task's database, with the name of
+    /// the volume that holds them. A task that may choose its node keeps off these.
+    pub(crate) fn taken_nodes(&self, task_id: &str) -> Option<(String, BTreeSet<String>)> {
+        let (volume, others) = self.same_files(self.users.get(task_id)?)?;
+        let node_ids = others.filter_map(|(_, other)| {
+            let key = Key::new(volume, &other.replica.service, other.replica.slot);
+            let home = self.entries.get(&key).and_then(|it| home_of(&it.copies));
+            other
+                .node_id
+                .as_ref()
+                .or(home.map(|it| &it.node_id))
+                .cloned()
+        });
+        Some((volume.to_owned(), BTreeSet::from_iter(node_ids))).filter(|(_, ids)| !ids.is_empty())
+    }
+
+    /// Returns the volume with a task's database, and the tasks of other replicas that would have the
+    /// same files on the same node. On a share, the node makes no difference.
+    fn same_files<'a>(
+        &'a self,
+        user: &'a User,
+    ) -> Option<(&'a str, impl Iterator<Item = (&'a Arc<str>, &'a User)>)> {
+        let database_of = |user: &'a User| {
+            let policy = &self.owner_of(user)?.policy;
+            let database = user.replica.database(policy)?;
+            let is_local = user.replica.shared_files(policy).is_none();
+            (is_local && database.place != Place::Managed).then_some(database)
+        };
+        let database = database_of(user)?;
+        let task_ids = self.databases.get(database.files.as_ref()?)?;
+        let others = task_ids.iter().filter_map(move |id| {
+            let other = self.users.get(id)?;
+            let is_own =
+                (&other.service_id, other.replica.slot) == (&user.service_id, user.replica.slot);
+            (!is_own && database_of(other).is_some()).then_some((id, other))
+        });
+        Some((&database.volume, others))
+    }
+
+    /// Returns the names of all volumes, mounted or not, in which a replica has a home on a node.
+    pub(crate) fn volumes_on(&self, service: &str, slot: u64, node_id: &str) -> Vec<String> {
+        let homes = self.homes_of(service, slot);
+        let here = homes.filter(|(_, copy)| copy.node_id == node_id);
+        here.map(|(volume, _)| volume.to_owned()).collect()
+    }
+
+    fn homes_of(&self, service: &str, slot: u64) -> impl Iterator<Item = (&str, &DataCopy)> {
+        let from = self
+            .by_replica
+            .range((service.to_owned(), slot, String::new())..);
+        let own = from.take_while(move |it| it.0 == service && it.1 == slot);
+        own.filter_map(|(service, slot, volume)| {
+            let entry = self.entries.get(&Key::new(volume, service, *slot))?;
+            Some((volume.as_str(), home_of(&entry.copies)?))
+        })
     }
 
     /// Returns the node with the data of a volume that a job mounts, if the job's constraints name
@@ -618,28 +699,16 @@ impl Homes {
 
         // Several nodes can have data in a volume of this name. The job misses the data only if its
         // constraints exclude them all.
-        let mut missed = Vec::new();
-        let mut reachable = BTreeSet::new();
-        for neighbor in self.neighbors(&facts) {
-            if let NeighborData::Home {
-                home,
-                is_current: true,
-                is_excluded,
-                ..
-            } = neighbor.data
-            {
-                if is_excluded {
-                    missed.push((neighbor.volume, home));
-                } else {
-                    reachable.insert(neighbor.volume);
-                }
-            }
-        }
-
-        missed
-            .into_iter()
-            .find(|(volume, _)| !reachable.contains(volume))
-            .map(|(_, home)| home)
+        let neighbors = self.neighbors(&facts);
+        let homes = neighbors
+            .iter()
+            .filter_map(|it| Some((&it.volume, it.home()?)));
+        let (missed, reachable): (Vec<_>, Vec<_>) = homes
+            .filter(|(_, it)| it.is_current)
+            .partition(|(_, it)| it.is_excluded);
+        let mut missed = missed.into_iter();
+        let (_, found) = missed.find(|(volume, _)| reachable.iter().all(|it| it.0 != *volume))?;
+        Some(found.home.clone())
     }
 
     /// Returns the data that a replica leaves behind because its service was pinned to another node
@@ -702,7 +771,7 @@ impl Homes {
     pub(crate) fn current(&self) -> impl Iterator<Item = (&DataCopy, Affinity)> {
         self.entries.values().filter_map(|entry| {
             let home = home_of(&entry.copies)?;
-            let policy = &self.services.get(&home.service)?.policy;
+            let policy = self.policy_of(&home.service)?;
             policy.is_recorded().then(|| (home, policy.affinity()))
         })
     }
@@ -821,19 +890,25 @@ impl Homes {
 
     /// Gathers the inputs of a placement decision. Returns `None` if the service does not exist.
     fn facts<'a>(&'a self, replica: &'a Replica) -> Option<Facts<'a>> {
-        let policy = &self.services.get(&replica.service)?.policy;
+        let policy = self.policy_of(&replica.service)?;
 
         let mut copies = Vec::new();
         if policy.is_recorded() {
-            for volume in replica.local_writable(policy).chain(&replica.with_options) {
+            for volume in replica.recorded(policy) {
                 let key = Key::new(volume, &replica.service, replica.slot);
                 if let Some(entry) = self.entries.get(&key)
-                    && (replica.writes(volume) || home_of(&entry.copies).is_some())
+                    && (replica.keeps(volume, policy) || home_of(&entry.copies).is_some())
                 {
                     copies.push((volume.as_str(), Cow::Borrowed(entry.copies.as_slice())));
                 }
             }
         }
+
+        let former = self.homes_of(&replica.service, replica.slot);
+        let former = former.filter(|(volume, _)| replica.written().all(|it| it != volume));
+        let former = former
+            .map(|(volume, copy)| (volume, copy.clone()))
+            .collect();
 
         let pin = self.pins.get(&replica.service).filter(|pin| {
             let node = self.nodes.get(&pin.node_id);
@@ -844,6 +919,7 @@ impl Homes {
             replica,
             policy,
             copies,
+            former,
             pin,
         })
     }
@@ -854,14 +930,73 @@ impl Homes {
         let mut neighbors = Vec::new();
         let mut expansions = Expansions::default();
         let volumes = facts.replica.volumes();
-        for volume in volumes.filter(|name| facts.policy.is_local(name)) {
-            for service in self.services_using(volume) {
-                if service != facts.replica.service || facts.policy.is_single() {
-                    neighbors.extend(self.uses_by(service, volume, facts, &mut expansions));
+        for own in volumes.filter(|name| facts.policy.is_local(name)) {
+            let mut found = Vec::new();
+            for volume in self.overlapping(own, facts.policy) {
+                for service in self.services_using(volume) {
+                    if service != facts.replica.service || facts.policy.is_single() {
+                        let uses = self.uses_by(service, volume, own, facts, &mut expansions);
+                        found.extend(uses.into_iter().map(|it| (volume, it)));
+                    }
                 }
             }
+            neighbors.extend(self.closest(found, own, facts.policy));
         }
         neighbors
+    }
+
+    /// Chooses among the uses of the path `own` and of those above and below it, each with its path.
+    ///
+    /// The same path says the most, so a renamed database returns to `/srv/app/db` although a file
+    /// manager has `/srv/app` on another node. Next comes the replica's own stack, and then a path below
+    /// before one above. Another path is no reason to wait for a removed node, or for another stack.
+    fn closest(&self, found: Vec<(&str, Neighbor)>, own: &str, policy: &Policy) -> Vec<Neighbor> {
+        let distance = |path: &str, it: &Neighbor| {
+            let is_same_stack = it.stack.is_some() && it.stack == policy.stack;
+            let counts = match &it.data {
+                NeighborData::Home(NeighborHome { home, .. }) | NeighborData::Filled(home) => {
+                    path == own || self.nodes.contains_key(&home.node_id)
+                }
+                NeighborData::Pending => path == own || is_same_stack,
+                NeighborData::Hint(_) => false,
+            };
+            let is_followed = is_same_stack || policy.scale == Scale::Job;
+            (counts && is_followed).then_some((path != own, !is_same_stack, path.len() < own.len()))
+        };
+        let best = found
+            .iter()
+            .filter_map(|(path, it)| distance(path, it))
+            .min();
+        let is_kept = |(path, it): &(&str, Neighbor)| {
+            *path == own || (best.is_some() && distance(path, it) == best)
+        };
+        found
+            .into_iter()
+            .filter(is_kept)
+            .map(|(_, it)| it)
+            .collect()
+    }
+
+    /// Returns the names that stand for the same data as `volume`. Within a stack, and for a job, those
+    /// of a directory include the paths above and below it.
+    fn overlapping<'a>(&'a self, volume: &'a str, policy: &Policy) -> BTreeSet<&'a str> {
+        let mut names = BTreeSet::from([volume]);
+        if !policy.follows_nested(volume) {
+            return names;
+        }
+        names.extend(Path::new(volume).ancestors().filter_map(Path::to_str));
+        names.remove("/");
+
+        let below = format!("{volume}/");
+        let written = self
+            .writers
+            .range(below.clone()..)
+            .map(|(name, _)| name.as_str());
+        names.extend(written.take_while(|name| name.starts_with(&below)));
+        let recorded = self.entries.range(Key::new(&below, "", 0)..);
+        let recorded = recorded.map(|(key, _)| key.volume.as_str());
+        names.extend(recorded.take_while(|name| name.starts_with(&below)));
+        names
     }
 
     /// Returns the names of the services that use or have used a volume, without visiting each
@@ -880,11 +1015,13 @@ impl Homes {
     }
 
     /// Returns where `service` keeps the data of a volume. Only as many slots count as the service
-    /// has replicas (at least one), in the order in which they would be filled.
+    /// has replicas (at least one), in the order in which they would be filled. `own` is the name under
+    /// which the replica being scheduled mounts that data.
     fn uses_by<'a>(
         &'a self,
         service: &str,
         volume: &str,
+        own: &str,
         facts: &Facts<'_>,
         expansions: &mut Expansions<'a>,
     ) -> Vec<Neighbor> {
@@ -917,7 +1054,7 @@ impl Homes {
         }
 
         let neighbor = |recorded_stack: &str, data| Neighbor {
-            volume: volume.to_owned(),
+            volume: own.to_owned(),
             service: service.to_owned(),
             stack: match owner {
                 Some(owner) => owner.policy.stack.clone(),
@@ -975,18 +1112,42 @@ impl Homes {
                 return neighbor(&copy.stack, data);
             }
 
-            let data = NeighborData::Home {
+            let node = self.nodes.get(&copy.node_id);
+            let is_given_up = !is_current || replicas == 0;
+            let is_offered = is_given_up || self.is_canary_of(facts, owner);
+
+            let entry = self.entries.get(&Key::new(volume, service, slot));
+            let copies = entry.into_iter().flat_map(|it| &it.copies);
+            let left = copies.filter(|it| it.node_id != copy.node_id && !it.is_hint());
+
+            let data = NeighborHome {
                 home: Home::new(volume, &copy),
+                since: copy.since,
                 is_current,
+                is_strict: owner.is_some_and(|it| it.policy.affinity() == Affinity::Require),
+                is_offered: is_offered && volume == own && node.is_some(),
                 is_excluded: service != facts.replica.service
                     && self.excludes(facts.replica, &copy.node_id),
-                is_available: self.nodes.get(&copy.node_id).is_some_and(|node| {
+                is_available: node.is_some_and(|node| {
                     !task::is_down_drained_or_removed(Some(node)) && !task::is_paused(node)
                 }),
+                left_node_ids: left.map(|it| it.node_id.clone()).collect(),
             };
-            neighbor(&copy.stack, data)
+            neighbor(&copy.stack, NeighborData::Home(data))
         });
         uses.collect()
+    }
+
+    /// Returns true if the replica being scheduled has the label `prefer` and the image of `other`, as a
+    /// second version of a site has.
+    fn is_canary_of(&self, facts: &Facts<'_>, other: Option<&Owner>) -> bool {
+        fn image(owner: Option<&Owner>) -> Option<&str> {
+            Some(image_name(
+                owner?.service.as_ref()?.spec().task().container(),
+            ))
+        }
+        facts.policy.label == Some(Affinity::Prefer)
+            && image(other) == image(self.services.get(&facts.replica.service))
     }
 
     /// Returns the volume records of those replicas of `service` that the replica being scheduled
@@ -1081,6 +1242,34 @@ impl Homes {
         });
         self.maintenance_ops
             .extend(task_ids.into_iter().map(MaintenanceOp::Adopt));
+    }
+
+    /// Queues the displacement of the higher slot, if a task of a database has a node on which another
+    /// slot of its service has the same files. Two slots that both run already are left alone.
+    fn check_crowding(&mut self, task_id: &str) {
+        let Some((own_id, user)) = self.users.get_key_value(task_id) else {
+            return;
+        };
+        let others = self
+            .same_files(user)
+            .into_iter()
+            .flat_map(|(_, others)| others);
+        let crowding = others.filter(|(_, other)| {
+            (&other.service_id, &other.node_id) == (&user.service_id, &user.node_id)
+                && !(other.is_started && user.is_started)
+        });
+        let higher: Vec<Arc<str>> = crowding
+            .map(|(id, other)| {
+                if other.replica.slot > user.replica.slot {
+                    id
+                } else {
+                    own_id
+                }
+            })
+            .cloned()
+            .collect();
+        self.maintenance_ops
+            .extend(higher.into_iter().map(MaintenanceOp::Displace));
     }
 
     fn needs_adoption(&self, user: &User) -> bool {

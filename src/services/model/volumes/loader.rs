@@ -4,11 +4,13 @@
 //! so in an old cluster most records concern no task.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use super::homes::Homes;
 use super::spec::Replica;
 use crate::api::admin::{LocalVolume, SharedDirectories, VolumePin};
+use crate::api::naming::is_directory;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{pair, release, task};
 use crate::services::model::cluster::default_cluster;
@@ -22,8 +24,9 @@ use crate::storage::{
 /// slot is found through its volume record, once its task has started.
 const INDEXED_SLOTS_MAX: u64 = 256;
 
-/// An index of services by the local volumes that their current or previous spec mounts.
-struct ByVolume;
+/// An index of services by the volumes that their current or previous spec mounts, and by the files of
+/// their databases. A service with `/srv/db` is also listed under `/srv/`.
+pub(crate) struct ByVolume;
 
 impl Keyed for ByVolume {
     type Object = Service;
@@ -35,8 +38,7 @@ impl Keyed for ByVolume {
             let mut previous = Vec::new();
             for slot in 0..=last_slot {
                 let replica = Replica::of_spec(&service.id, spec, slot);
-                let volumes: Vec<String> =
-                    replica.iter().flat_map(Replica::volumes).cloned().collect();
+                let volumes = replica.as_ref().map(keys_of).unwrap_or_default();
                 // Most names do not depend on the slot.
                 if slot > 0 && volumes == previous {
                     break;
@@ -49,6 +51,17 @@ impl Keyed for ByVolume {
     }
 }
 
+fn keys_of(replica: &Replica) -> Vec<String> {
+    let database = replica.any_database().into_iter();
+    let files = database.flat_map(|it| it.files.iter().chain(&it.shared_files));
+    let directories = replica.writable.iter().filter(|name| is_directory(name));
+    let parents = directories.flat_map(|name| Path::new(name).ancestors().skip(1));
+    let names = replica.mounted().chain(files).cloned();
+    names
+        .chain(parents.map(|it| format!("{}/", it.display())))
+        .collect()
+}
+
 /// A [`Homes`] that grows with the replicas that it is asked about. It reads each volume, service
 /// and node at most once.
 pub(crate) struct Loader<'a> {
@@ -56,6 +69,8 @@ pub(crate) struct Loader<'a> {
     homes: Homes,
     volumes: HashSet<String>,
     service_names: HashSet<String>,
+    /// The names of the services whose records have all been read.
+    with_former_homes: HashSet<String>,
     /// The ID and recorded hostname of each node that has been looked up.
     hosts: HashSet<(String, String)>,
 }
@@ -67,6 +82,7 @@ impl<'a> Loader<'a> {
             homes: Homes::default(),
             volumes: HashSet::new(),
             service_names: HashSet::new(),
+            with_former_homes: HashSet::new(),
             hosts: HashSet::new(),
         }
     }
@@ -105,8 +121,36 @@ impl<'a> Loader<'a> {
             self.load_cluster()?;
         }
         self.load_service_named(&replica.service)?;
-        for volume in replica.volumes().chain(&replica.with_options) {
+        for volume in replica.mounted() {
             self.load_volume(volume)?;
+        }
+
+        // Its former homes may decide too, and so may the paths above and below its directories.
+        if self.with_former_homes.insert(replica.service.clone()) {
+            for stored in self
+                .view
+                .find_records(Query::volumes_of(&replica.service))?
+            {
+                for copy in stored
+                    .record
+                    .copies
+                    .iter()
+                    .filter(|it| it.service == replica.service)
+                {
+                    self.load_host(&copy.node_id, &copy.hostname)?;
+                }
+                self.homes.observe_volume(None, Some(stored));
+            }
+        }
+        let policy = self.homes.policy_of(&replica.service).cloned();
+        let follows_nested =
+            |name: &&String| policy.as_ref().is_some_and(|it| it.follows_nested(name));
+        for path in replica.volumes().filter(follows_nested) {
+            let parents = Path::new(path).ancestors().filter_map(Path::to_str);
+            for parent in parents.filter(|it| *it != "/") {
+                self.load_volume(parent)?;
+            }
+            self.load_volume(&format!("{path}/"))?;
         }
 
         // A release command runs where the next revision of its service will.
@@ -148,13 +192,19 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Loads the records of a volume, and every service that has written to it or mounts it.
+    /// Loads the records of a volume, and every service that has written to it or mounts it. A name
+    /// that ends in a slash stands for all paths below it.
     fn load_volume(&mut self, name: &str) -> Result<(), StoreError> {
         if !self.volumes.insert(name.to_owned()) {
             return Ok(());
         }
 
-        for stored in self.view.find_records(Query::volumes_named(name))? {
+        let query = if name.len() > 1 && name.ends_with('/') {
+            Query::volumes_below(name)
+        } else {
+            Query::volumes_named(name)
+        };
+        for stored in self.view.find_records(query)? {
             for copy in &stored.record.copies {
                 self.load_host(&copy.node_id, &copy.hostname)?;
                 self.load_service_named(&copy.service)?;

@@ -32,7 +32,7 @@ impl Key {
     pub(super) fn is_used_by(&self, service: &Service) -> bool {
         let specs = service.spec.iter().chain(&service.previous_spec);
         let mut replicas = specs.filter_map(|spec| Replica::of_spec(&service.id, spec, self.slot));
-        replicas.any(|it| it.writes(&self.volume) || it.with_options.contains(&self.volume))
+        replicas.any(|it| it.written().any(|name| *name == self.volume))
     }
 }
 
@@ -45,6 +45,9 @@ pub(crate) enum MaintenanceOp {
     /// Mark the unstarted task with this ID for replacement, because another service's data that it
     /// mounts has moved to a different node.
     Replace(Arc<str>),
+    /// Take the node away from the slot of the task with this ID, because a lower slot has the same
+    /// database files there.
+    Displace(Arc<str>),
     /// Rewrite a record with index entries and current hostnames. Version 0.2 wrote neither.
     Upgrade { volume: String, slot: u64 },
     /// Garbage-collect the recorded locations of a volume that its service no longer uses.
@@ -57,7 +60,9 @@ pub(crate) enum MaintenanceOp {
 impl AsRef<str> for MaintenanceOp {
     fn as_ref(&self) -> &str {
         match self {
-            MaintenanceOp::Adopt(task_id) | MaintenanceOp::Replace(task_id) => task_id,
+            MaintenanceOp::Adopt(task_id)
+            | MaintenanceOp::Replace(task_id)
+            | MaintenanceOp::Displace(task_id) => task_id,
             MaintenanceOp::Upgrade { volume, .. } | MaintenanceOp::Evict(Key { volume, .. }) => {
                 volume
             }
@@ -79,6 +84,11 @@ pub(crate) fn apply(tx: &mut Tx, operation: &MaintenanceOp) -> Result<(), StoreE
                 && task.desired_state < RUNNING
             {
                 tasks::mark_released(tx, &task)?;
+            }
+        }
+        MaintenanceOp::Displace(task_id) => {
+            if let Some(task) = tx.get::<Task>(task_id)? {
+                tasks::displace(tx, &task)?;
             }
         }
         MaintenanceOp::Upgrade { volume, slot } => {

@@ -8,30 +8,31 @@
 //! only a *hint*, which breaks ties between nodes. The scheduler *adopts* a task that runs without
 //! a record, as after a migration, by recording the task's node.
 //!
-//! - [`spec`]: the volumes and the affinity that a spec asks for.
-//! - `directories`, [`shares`]: the host paths that hold data, and those that all nodes have.
-//! - `servers`: the databases whose old task stops first.
+//! - [`class`]: the classification of a spec's mounts, and the recognition of databases.
+//! - [`spec`]: the local volumes of one replica, and the settings of its service.
+//! - [`shares`]: the host directories that all nodes have.
+//! - [`claims`]: the rule that a database has its files to itself.
 //! - `stored`, `copy`, `pin`: the records.
 //! - `decision`: the pure function that says where a task may run.
 //! - `tasks`: the checks and edits that accompany a task's changes, in their transactions.
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
 //! - `loader`: the part of that index which a report needs.
-//! - `awaited`: the volumes whose data must be confirmed on a restored host.
+//! - `awaited`: the volumes whose data must be confirmed on a host that stands in for another.
 //! - `options`: the guard against a driver or options that an Engine ignores.
 //! - `diagnosis`: the texts and remedies for a task that is separated from its data.
 //! - `maintenance`: background maintenance of the records, which the scheduler runs.
 
 pub(crate) mod awaited;
+pub mod claims;
+pub mod class;
 pub(crate) mod copy;
 pub(crate) mod decision;
 pub(crate) mod diagnosis;
-pub(crate) mod directories;
 pub(crate) mod homes;
 pub(crate) mod loader;
 pub(crate) mod maintenance;
 pub(crate) mod options;
 pub(crate) mod pin;
-pub(crate) mod servers;
 pub mod shares;
 pub mod spec;
 pub(crate) mod stored;

@@ -4,89 +4,152 @@
 //! Suppose that `db` has the plain volume `data` on node a, and an operator adds the options of an
 //! NFS share. The Engine of a would keep the volume that it has, so the database would run on with
 //! its rows and all would seem well. But after a drain, node b would create `data` with the options,
-//! and the database would start empty. So the change is refused while the volume has a home.
+//! and the database would start empty. Likewise, after a new address for an NFS volume, node a would go
+//! on writing to the old server. So a volume keeps its [device](device_of) for as long as its name.
 //!
 //! No text has the value of an option, which may be a password.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
+use super::class::names::{Scope, Source as Name};
+use super::class::{Affinity, DataMount, Place, device_of};
 use super::copy::home_of;
 use super::decision::Home;
-use super::directories::host_path;
-use super::spec::{self, configured_mounts, expand, is_local_volume, named_volumes};
+use super::spec::VOLUMES_PER_TASK_MAX;
 use super::stored;
-use crate::api::admin::{LocalVolume, VolumeCopy};
+use crate::api::admin::{LocalVolume, VolumeCopy, VolumeDevice};
+use crate::api::naming::is_directory;
 use crate::api::task;
-use crate::api::types::{Mount, Service, ServiceSpec, TaskSpec};
+use crate::api::types::{Mount, Service, ServiceSpec, mount};
 use crate::storage::dir::remedy::shell_word;
+use crate::storage::records::hashed_id;
 use crate::storage::{Query, Source, StoreError, Tx};
 
 /// Maximum number of a service's slots whose volume names are examined.
 const SLOTS_MAX: u64 = 16;
 
-/// The name of a volume's driver, and the options for that driver.
-type Settings<'a> = (&'a str, &'a BTreeMap<String, String>);
-
-/// Returns the reason to refuse a create or update that gives a volume with a home another driver or
-/// other options. `old` is the spec before an update.
+/// Returns the reason to refuse a create or update that gives a volume another device than the Engines
+/// have. `old` is the spec before an update.
 pub(crate) fn obstacle(
     source: &impl Source,
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Option<String>, StoreError> {
     let spec = service.spec();
-    let old_task = old.map(ServiceSpec::task);
-    let before = old_task.map(settings_by_name).unwrap_or_default();
-    let after = settings_by_name(spec.task());
-
-    // A plain volume has its home under its name.
-    let mut changed = Vec::new();
-    for mount in configured_mounts(spec.task()) {
-        let name = mount.source.as_str();
-        if before.get(name) != after.get(name) && !binds_as_before(source, service, mount)? {
-            changed.push((name, spec::Source::Volume(name)));
-        }
+    if Affinity::is_waived(spec) {
+        return Ok(None);
     }
 
-    // A volume with `o: bind` has it under its path, which the Engine would go on using.
-    for mount in old_task.map(configured_mounts).unwrap_or_default() {
-        let name = mount.source.as_str();
-        let mut kept = named_volumes(spec.task()).filter(|new| new.source == name);
-        if let Some(path) = host_path(mount)
-            && kept.any(|new| host_path(new).map(Path::new) != Some(Path::new(path)))
-        {
-            changed.push((name, spec::Source::Directory(path)));
-        }
-    }
+    // A new mount without options takes the volume as it is.
+    let before = old.map(named_volumes).unwrap_or_default();
+    let mut changed = named_volumes(spec);
+    changed.retain(|name, new| {
+        before.get(name).map(|it| device_of(it)).unwrap_or_default() != device_of(new)
+    });
 
-    for (name, place) in changed {
-        let slots = 0..=task::replicas(service).clamp(1, SLOTS_MAX);
-        let expanded =
-            slots.flat_map(|slot| expand(&[place], &service.id, spec.annotations(), slot));
-        for recorded in expanded.flatten().collect::<BTreeSet<String>>() {
-            if let Some(home) = find_home(source, &recorded)? {
-                return Ok(Some(format!(
-                    "cannot give volume {name:.255} another driver or other options in service {}: \
-                     its data is in {home}, whose Engine would ignore the change, so a task on \
-                     another node would start empty; give the volume a new name and copy the data \
-                     there, or stop its services, remove the volume on that node, and run `swarmctl \
-                     volume release --node {} {}`",
-                    spec.annotations().name,
-                    home.node_id,
-                    shell_word(&recorded)
-                )));
-            }
-        }
+    for (name, new) in changed.into_iter().take(VOLUMES_PER_TASK_MAX) {
+        let old = before.get(name).copied();
+        let remedy = match find_copy(source, service, new, old)? {
+            Found::Same => continue,
+            Found::Other(home) => format!(
+                "its data is in {home}, whose Engine would ignore the change, so a task on another \
+                 node would start empty; give the volume a new name and copy the data there, or scale \
+                 its services to 0, run `docker rm $(docker ps -aqf volume={volume}); docker volume rm \
+                 {volume}` on that node, and then `swarmctl volume release --node {} {}`",
+                home.node_id,
+                shell_word(&home.volumes.concat()),
+                volume = shell_word(home.volumes.iter().find(|it| !is_directory(it)).map_or(name, |it| it)),
+            ),
+            // The records show each node that has a local volume, so its old device is gone.
+            Found::Nothing if old.is_none_or(|old| is_local(old)) && stored::policy(source, service)?.is_recorded() => continue,
+            Found::Nothing if old.is_none() => continue,
+            Found::Nothing => "a node that has the volume would ignore the change, so tasks on different \
+                nodes would use different files; give the volume a new name, or remove the service, \
+                remove the volume on each node, and deploy again"
+                .to_owned(),
+        };
+        return Ok(Some(format!(
+            "cannot give volume {name:.255} another driver, type, device or address in service {}: {remedy}",
+            spec.annotations().name
+        )));
     }
     Ok(None)
+}
+
+/// The result of the search for a node whose Engine has a volume.
+enum Found {
+    /// The volume has the wanted device there.
+    Same,
+    Other(Home),
+    Nothing,
+}
+
+/// Searches the records for a volume that is mounted as `new`, and was mounted as `old` before an
+/// update. Without `old`, only a home counts.
+fn find_copy(
+    source: &impl Source,
+    service: &Service,
+    new: &Mount,
+    old: Option<&Mount>,
+) -> Result<Found, StoreError> {
+    // A volume with `o: bind` has its home under its path.
+    let path = old.and_then(DataMount::of).map(|it| it.source);
+    let place = path.unwrap_or(Name::Volume(&new.source));
+    let slots = 0..=task::replicas(service).clamp(1, SLOTS_MAX);
+    let names = slots.flat_map(|slot| scope(service, slot).names(&[place]));
+
+    let mut found = Found::Nothing;
+    for name in names.flatten().collect::<BTreeSet<String>>() {
+        let records = source.find_records(Query::<LocalVolume>::volumes_named(&name))?;
+        let mut copies = records.into_iter().flat_map(|stored| stored.record.copies);
+        let counts =
+            |it: &VolumeCopy| !it.left_behind && (old.is_some() || !(it.is_hint || it.is_one_off));
+        let Some(copy) = copies.find(counts) else {
+            continue;
+        };
+
+        let device = source.get_record::<VolumeDevice>(&name)?;
+        let digest = device.map_or_else(|| hashed_id(""), |it| it.digest);
+        let is_same = !is_directory(&name) && digest == hashed_id(&device_of(new));
+        if !is_same && !binds_as_before(source, service, new)? {
+            return Ok(Found::Other(Home::new(&name, &copy.into())));
+        }
+        found = Found::Same;
+    }
+    Ok(found)
+}
+
+fn is_local(mount: &Mount) -> bool {
+    DataMount::of(mount).is_some_and(|it| it.place == Place::Local)
+}
+
+fn scope(service: &Service, slot: u64) -> Scope<'_> {
+    Scope {
+        service_id: &service.id,
+        service: service.spec().annotations(),
+        slot: Some(slot),
+    }
+}
+
+/// Returns a mount of each named volume. Of several, that is one with a device.
+fn named_volumes(spec: &ServiceSpec) -> BTreeMap<&str, &Mount> {
+    let mut mounts = Vec::from_iter(&spec.task().container().mounts);
+    mounts.retain(|it| it.r#type() == mount::Type::Volume && !it.source.is_empty());
+    mounts.sort_by_cached_key(|mount| device_of(mount));
+    mounts
+        .into_iter()
+        .map(|it| (it.source.as_str(), it))
+        .collect()
 }
 
 /// Records the homes of a removed service's volumes with `o: bind` under their names too. The Engine
 /// keeps such a volume, and no spec says any longer which directory it stands for.
 pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
     let owner = &service.spec().annotations().name;
-    for mount in configured_mounts(service.spec().task()) {
+    for mount in named_volumes(service.spec())
+        .into_values()
+        .take(VOLUMES_PER_TASK_MAX)
+    {
         let Some([name, path]) = name_and_path(service, mount) else {
             continue;
         };
@@ -124,56 +187,12 @@ fn binds_as_before(
 
 /// Returns the name and the path of the first replica's volume with `o: bind`.
 fn name_and_path(service: &Service, mount: &Mount) -> Option<[String; 2]> {
-    let places = [
-        spec::Source::Volume(&mount.source),
-        spec::Source::Directory(host_path(mount)?),
-    ];
-    let names = expand(&places, &service.id, service.spec().annotations(), 1);
-    Vec::from_iter(names.into_iter().flatten()).try_into().ok()
-}
-
-/// Warns if an update changes the driver or the options of a volume that has no home, such as the
-/// address of an NFS server. The managers cannot tell which nodes have that volume.
-pub(crate) fn describe_change(spec: &ServiceSpec, old: &ServiceSpec) -> Option<String> {
-    let before = settings_by_name(old.task());
-    let mut changed = settings_by_name(spec.task());
-    changed.retain(|name, settings| before.get(name).is_some_and(|old| old != settings));
-    if changed.is_empty() {
-        return None;
-    }
-
-    Some(format!(
-        "service {} changes the driver or the options of volume {}, but a node that has the volume \
-         keeps it and ignores the change, so a task on another node may not find the data; to \
-         apply the change, give the volume a new name and copy the data there",
-        spec.annotations().name,
-        Vec::from_iter(changed.into_keys()).join(", ")
-    ))
-}
-
-/// Returns the settings that the mounts of each named volume give it. A plain volume has none.
-fn settings_by_name(spec: &TaskSpec) -> BTreeMap<&str, BTreeSet<Settings<'_>>> {
-    let mut by_name: BTreeMap<&str, BTreeSet<Settings>> = BTreeMap::new();
-    for mount in named_volumes(spec) {
-        let settings = by_name.entry(&mount.source).or_default();
-        if is_local_volume(mount) {
-            continue;
-        }
-
-        let driver = mount.volume_options().driver_config();
-        let name = match driver.name.as_str() {
-            "" => "local",
-            name => name,
-        };
-        settings.insert((name, &driver.options));
-    }
-    by_name
-}
-
-/// Returns a node on which a stateful service has data that is recorded under `name`.
-fn find_home(source: &impl Source, name: &str) -> Result<Option<Home>, StoreError> {
-    let records = source.find_records(Query::<LocalVolume>::volumes_named(name))?;
-    let mut copies = records.into_iter().flat_map(|stored| stored.record.copies);
-    let home = copies.find(|copy| !copy.is_hint && !copy.left_behind && !copy.is_one_off);
-    Ok(home.map(|copy| Home::new(name, &copy.into())))
+    let path = DataMount::of(mount)?.source;
+    let places = [Name::Volume(&mount.source), path];
+    let names = scope(service, 1).names(&places);
+    let names = Vec::from_iter(names.into_iter().flatten());
+    names
+        .try_into()
+        .ok()
+        .filter(|_| matches!(path, Name::Directory(_)))
 }

@@ -266,7 +266,7 @@ fn left_for_copies(
         let replica = Replica::of_spec(service_id, spec, volume.slot);
         if let Some(home) = home_of(&copies)
             && home.node_id != node_id
-            && replica.is_some_and(|replica| replica.writes(&volume.name))
+            && replica.is_some_and(|replica| replica.written().any(|it| *it == volume.name))
         {
             if copies.iter().all(|copy| copy.node_id != node_id) {
                 return Ok(None);

@@ -11,8 +11,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use super::class::names::Source;
+use super::class::{DataUse, Place};
 use super::copy::home_of;
-use super::directories::{host_path, is_data_directory, name_of};
 use super::spec::{VOLUMES_PER_TASK_MAX, tracked_mounts};
 use super::stored;
 use crate::api::admin::SharedDirectories;
@@ -44,15 +45,18 @@ pub async fn find(spec: &ServiceSpec, probe: Probe) -> Vec<String> {
 /// Returns the directories of a spec. For a template such as `/mnt/nfs/db{{.Task.Slot}}`, that is
 /// the directory which holds them all.
 fn fixed_paths(spec: &ServiceSpec) -> Vec<String> {
-    let mut mounts = tracked_mounts(spec.task().container());
-    mounts.retain(|mount| is_data_directory(mount));
-    let paths = mounts.into_iter().filter_map(host_path);
-    paths
-        .filter_map(|path| match path.split_once("{{") {
-            Some((start, _)) => name_of(start.rsplit_once('/')?.0),
-            None => name_of(path),
-        })
-        .collect()
+    let fixed_path = |source: Source<'_>| {
+        let Source::Directory(path) = source else {
+            return None;
+        };
+        match path.split_once("{{") {
+            Some((start, _)) => source.name(start.rsplit_once('/')?.0.to_owned()),
+            None => source.name(path.to_owned()),
+        }
+    };
+    let mounts = tracked_mounts(&DataUse::of(spec)).into_iter();
+    let local = mounts.filter(|it| it.place == Place::Local);
+    local.filter_map(|it| fixed_path(it.source)).collect()
 }
 
 /// Records that the directories which [`find`] has returned for a service are shared, except those

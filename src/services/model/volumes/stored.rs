@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::copy::{DataCopy, Role, Since};
 use super::spec::{Policy, Replica};
-use crate::api::admin::{LocalVolume, SharedDirectories, VolumeCopy};
+use crate::api::admin::{LocalVolume, SharedDirectories, VolumeCopy, VolumeDevice};
 use crate::api::types::Service;
 use crate::services::model::cluster::default_cluster;
 use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
@@ -45,6 +45,10 @@ pub(crate) fn put(tx: &mut Tx, volume: &LocalVolume) -> Result<(), StoreError> {
     // An undecodable record also reads as empty, but must not be deleted.
     if tx.get_record::<LocalVolume>(key)?.is_some() {
         tx.delete_record::<LocalVolume>(key)?;
+        let others = |tx: &Tx| tx.find_records(Query::volumes_named(&volume.name));
+        if tx.get_record::<VolumeDevice>(&volume.name)?.is_some() && others(tx)?.is_empty() {
+            tx.delete_record::<VolumeDevice>(&volume.name)?;
+        }
     }
     Ok(())
 }
@@ -185,7 +189,8 @@ pub(crate) fn of_service(
 pub(crate) enum SlotData {
     Home,
     /// Data whose node version 0.2 recorded, and whose replica has not run since. That version
-    /// scaled down in any order, so even a replica with a low number may have stale data.
+    /// scaled down in any order, so even a replica with a low number may have stale data. A home in
+    /// a volume that the service no longer mounts ranks the same.
     RetiredHome,
     Hint,
 }
@@ -202,7 +207,8 @@ impl SlotData {
     }
 }
 
-/// Returns the slots in which a replicated service has written to a volume that it still mounts.
+/// Returns the slots in which a replicated service has written to a volume that it still mounts, or has
+/// a home in one that it has replaced with another.
 pub(crate) fn slots_with_data(
     view: &impl Source,
     service: &Service,
@@ -220,10 +226,14 @@ pub(crate) fn slots_with_data(
     for volume in of_service(view, name)? {
         if let Some(copy) = copies_of(&volume, name).first()
             && let Some(replica) = Replica::of_service(service, volume.slot)
-            && replica.writes(&volume.name)
-            && policy.is_local(&volume.name)
         {
-            let data = SlotData::of(copy);
+            let data = if replica.keeps(&volume.name, &policy) {
+                SlotData::of(copy)
+            } else if !copy.is_hint() && replica.is_stateful(&policy) {
+                SlotData::RetiredHome
+            } else {
+                continue;
+            };
             let strongest = slots.entry(volume.slot).or_insert(data);
             *strongest = data.min(*strongest);
         }

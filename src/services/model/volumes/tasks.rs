@@ -9,18 +9,19 @@ use std::sync::Arc;
 
 use prost_types::Timestamp;
 
+use super::class::{Affinity, Place};
 use super::copy::{DataCopy, FirstTask, Role, Since, home_of};
 use super::decision::{Decision, Facts, decide};
-use super::pin;
-use super::spec::{Affinity, Policy, Replica, Scale};
-use super::stored;
-use crate::api::admin::{LocalVolume, RestoredNode, VolumePin};
+use super::spec::{Policy, Replica, Scale};
+use super::{claims, pin, stored};
+use crate::api::admin::{AwaitedVolume, LocalVolume, RestoredNode, VolumeDevice, VolumePin};
 use crate::api::naming::{is_directory, node_display_name};
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
 use crate::api::time;
 use crate::api::types::{Node, Service, ServiceSpec, Task, TaskState, TaskStatus};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::workload::{Phase, monitor_period};
+use crate::storage::records::hashed_id;
 use crate::storage::{By, Source, StoreError, Tx};
 
 /// Number of data locations at which a volume's record counts as full, so that a volume that every
@@ -28,6 +29,10 @@ use crate::storage::{By, Source, StoreError, Tx};
 /// a stateful replica, and only if it is the smallest record among that replica's volumes. It
 /// accepts a one-off command only on a node that it does not list yet.
 const CROWDED_COPIES: usize = 32;
+
+/// Maximum number of replicas at which a task's own transaction looks for homes in volumes that it no
+/// longer mounts. That reads all records of its service, so for a larger one only the scheduler does.
+const FORMER_HOMES_REPLICAS_MAX: u64 = 64;
 
 /// The beginning of an Engine's error for a container whose process it could not create.
 const START_ERROR_PREFIX: &str = "starting container failed";
@@ -58,6 +63,9 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     if TaskFacts::is_released(task) {
         return Ok(Binding::Misplaced);
     }
+    if claims::stays_on_down_node(source, task)? {
+        return Ok(Binding::Required);
+    }
 
     // A job's task is not kept on a down node, because the services whose data it uses may move.
     let Some(slot) = Slot::read(source, task)?.filter(|slot| !slot.is_job()) else {
@@ -67,7 +75,7 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     // A task that is on the wrong node is replaced only if it has not been told to start.
     let decision = slot.decide();
     let is_prepared = task.desired_state < RUNNING;
-    if task::is_placed(task) && !slot.allows(&decision, &task.node_id) {
+    if task::is_placed(task) && !decision.allows(&task.node_id) {
         return Ok(if is_prepared {
             Binding::Misplaced
         } else {
@@ -132,15 +140,20 @@ pub(super) fn own_decision(source: &impl Source, task: &Task) -> Result<Decision
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Proceed,
-    /// The change would start the task without its data.
+    /// The change would start the task without its data, or beside another database.
     Refuse,
 }
 
-/// Refuses a change that would start a task away from its data. Otherwise, if the change starts the
-/// task or sets a started task to SHUTDOWN, records its node as the location of its volumes.
+/// Refuses a change that would start a task away from its data, or on the files of another database.
+/// Otherwise, if the change starts the task or sets a started task to SHUTDOWN, records its node as the
+/// location of its volumes.
 pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict, StoreError> {
     if !is_started(old) && is_started(new) {
-        return before_start(tx, new);
+        if !claims::rivals(&*tx, new)?.is_empty() || before_start(tx, new)? == Verdict::Refuse {
+            return Ok(Verdict::Refuse);
+        }
+        claims::take(tx, new)?;
+        return Ok(Verdict::Proceed);
     }
 
     // One update can both make a task stateful and stop it, by adding the affinity label and
@@ -165,8 +178,17 @@ fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
     };
 
     let decision = slot.decide();
-    if !slot.allows(&decision, &task.node_id) {
+    if !decision.allows(&task.node_id) {
         return Ok(Verdict::Refuse);
+    }
+
+    for volume in &slot.volumes {
+        if tx
+            .get_record::<AwaitedVolume>((&task.node_id, &volume.name))?
+            .is_some()
+        {
+            return Ok(Verdict::Refuse);
+        }
     }
 
     let is_pinned = matches!(decision, Decision::Pinned { .. });
@@ -237,6 +259,10 @@ pub(crate) fn before_report(
     task: &Task,
     report: &TaskStatus,
 ) -> Result<(), StoreError> {
+    if report.state > RUNNING {
+        claims::give_up(tx, task)?;
+    }
+
     let state = task::observed_state(task);
     match report.state {
         REJECTED if state < TaskState::Starting as i32 => drop_home(tx, task),
@@ -260,7 +286,7 @@ fn confirm_home(tx: &mut Tx, task: &Task, end: &TaskStatus) -> Result<(), StoreE
         return Ok(());
     }
 
-    for name in &replica.writable {
+    for name in replica.written() {
         let mut volume = stored::get(&*tx, name, task.slot)?;
         let mut copies = stored::copies_of(&volume, &replica.service);
         if let Some(copy) = copies.first_mut()
@@ -280,7 +306,7 @@ fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     let Some(replica) = writer(task) else {
         return Ok(());
     };
-    for name in &replica.writable {
+    for name in replica.written() {
         let mut volume = stored::get(&*tx, name, task.slot)?;
         let mut copies = stored::copies_of(&volume, &replica.service);
         let is_own = |copy: &DataCopy| {
@@ -324,7 +350,40 @@ pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreE
     Ok(())
 }
 
-pub(super) fn mark_released(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+/// Makes the slot of a database's task give up its node, where a lower slot has the same files. Its next
+/// task goes to a node without those files, or waits for one.
+///
+/// A task that has neither started nor a home there stays, and waits for the files. A constraint may
+/// have sent it there, and would send its replacement too.
+pub(super) fn displace(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
+    let Some(replica) = writer(task).filter(|_| task::is_runnable(task)) else {
+        return Ok(());
+    };
+
+    let mut must_go = is_started(task);
+    for name in replica
+        .written()
+        .filter(|it| !replica.per_slot.contains(it))
+    {
+        let mut volume = stored::get(&*tx, name, task.slot)?;
+        let mut copies = stored::copies_of(&volume, &replica.service);
+        copies.retain(|copy| copy.node_id != task.node_id);
+        if stored::set_copies(&mut volume, &replica.service, copies) {
+            stored::put(tx, &volume)?;
+            must_go = true;
+        }
+    }
+
+    let mut tasks = tx.find::<Task>(By::Slot {
+        service_id: task.service_id.clone(),
+        slot: task.slot,
+    })?;
+    tasks.retain(|it| must_go && task::is_runnable(it) && it.node_id == task.node_id);
+    tasks.iter().try_for_each(|task| mark_released(tx, task))
+}
+
+/// Has a task replaced without starting, wherever it is.
+pub(crate) fn mark_released(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     let mut task = task.clone();
     if TaskFacts::edit(&mut task, |facts| facts.is_released = true) {
         tx.update(task)?;
@@ -446,8 +505,7 @@ fn new_home(
 
 /// Returns a task's volumes, if it writes to at least one and is a replica or a job's task.
 fn writer(task: &Task) -> Option<Replica> {
-    let replica = Replica::of_task(task)?;
-    (!replica.writable.is_empty() || !replica.with_options.is_empty()).then_some(replica)
+    Replica::of_task(task).filter(|replica| replica.written().next().is_some())
 }
 
 /// The occasion on which a task's node is recorded: the task is being told to start (`Start`), or
@@ -463,6 +521,8 @@ struct Slot {
     replica: Replica,
     policy: Policy,
     volumes: Vec<LocalVolume>,
+    /// The records of the volumes that the replica no longer mounts.
+    former: Vec<LocalVolume>,
     pin: Option<VolumePin>,
 }
 
@@ -481,13 +541,11 @@ impl Slot {
             return Ok(None);
         }
 
-        let mut volumes = replica
-            .local_writable(&policy)
-            .map(|name| stored::get(source, name, task.slot))
-            .collect::<Result<Vec<_>, _>>()?;
-        for name in &replica.with_options {
+        let mut volumes = Vec::new();
+        for name in replica.recorded(&policy) {
             let volume = stored::get(source, name, task.slot)?;
-            if home_of(&stored::copies_of(&volume, &replica.service)).is_some() {
+            let has_home = || home_of(&stored::copies_of(&volume, &replica.service)).is_some();
+            if replica.keeps(name, &policy) || has_home() {
                 volumes.push(volume);
             }
         }
@@ -499,8 +557,20 @@ impl Slot {
             replica,
             policy,
             volumes,
+            former: Vec::new(),
             pin: None,
         };
+
+        if slot.facts().homes().is_empty()
+            && slot.replica.is_stateful(&slot.policy)
+            && task::replicas(&service) <= FORMER_HOMES_REPLICAS_MAX
+        {
+            let mut former = stored::of_service(source, &slot.replica.service)?;
+            former.retain(|it| {
+                it.slot == task.slot && slot.replica.written().all(|name| *name != it.name)
+            });
+            slot.former = former;
+        }
 
         if !slot.replica.constraints.is_empty()
             && let Some(pin) = source.get_record::<VolumePin>(&slot.replica.service)?
@@ -518,7 +588,12 @@ impl Slot {
             let copies = stored::copies_of(volume, service);
             (volume.name.as_str(), Cow::Owned(copies))
         });
+        let former = self.former.iter().filter_map(|volume| {
+            let home = home_of(&stored::copies_of(volume, service))?.clone();
+            Some((volume.name.as_str(), home))
+        });
         Facts {
+            former: former.collect(),
             replica: &self.replica,
             policy: &self.policy,
             copies: copies.collect(),
@@ -530,19 +605,14 @@ impl Slot {
         self.policy.scale == Scale::Job
     }
 
-    /// Decides where the task may run by its own data alone. A job's placement depends on other
-    /// services' data, so any node is allowed here.
+    /// Decides where the task may run by its own data alone. The placement of a job and of a one-off
+    /// dump depends on other services' data, so any node is allowed here.
     fn decide(&self) -> Decision {
-        if self.is_job() {
+        let is_dump = self.replica.is_reader() && !self.replica.read_only.is_empty();
+        if self.is_job() || (self.policy.is_one_off && is_dump) {
             return Decision::ANYWHERE;
         }
         decide(&self.facts(), Vec::new)
-    }
-
-    /// Returns true if the task may start on a node. The scheduler may have sent it there to follow
-    /// the volume that it reads, which the `decision` by its own data does not know.
-    fn allows(&self, decision: &Decision, node_id: &str) -> bool {
-        decision.allows(node_id) || self.replica.follows_input(&self.policy)
     }
 
     /// Returns true if the task's node should bind the replica (a home), rather than only break
@@ -555,7 +625,7 @@ impl Slot {
         if !self.replica.is_stateful(&self.policy) {
             return Ok(false);
         }
-        if self.replica.has_slot_volume(&self.policy) || self.policy.label.is_some() {
+        if self.replica.has_own_data(&self.policy) || self.policy.label.is_some() {
             return Ok(true);
         }
 
@@ -592,8 +662,11 @@ impl Slot {
             // is only a hint.
             let mut new = new.clone();
             let is_away = copies.first().is_some_and(|it| it.node_id != new.node_id);
-            if is_away && self.replica.with_options.contains(&volume.name) {
+            if is_away && !self.replica.keeps(&volume.name, &self.policy) {
                 new.role = Role::Hint;
+            }
+            if volume.copies.iter().all(|it| it.node_id != new.node_id) {
+                record_device(tx, &self.replica, &volume.name)?;
             }
 
             let spent = spent_first_task(tx, &copies, &new.node_id)?;
@@ -607,6 +680,19 @@ impl Slot {
         }
         Ok(())
     }
+}
+
+/// Records the device with which an Engine creates a volume for this replica, and then keeps.
+fn record_device(tx: &mut Tx, replica: &Replica, name: &str) -> Result<(), StoreError> {
+    let Some((_, place, device)) = replica.devices.iter().find(|it| it.0 == name) else {
+        return tx.delete_record::<VolumeDevice>(name);
+    };
+    let record = VolumeDevice {
+        name: name.to_owned(),
+        digest: hashed_id(device),
+        is_local: *place == Place::Local,
+    };
+    tx.put_record(&record, name)
 }
 
 /// Returns the stored reference to the task that first used the volume on this node, if that task

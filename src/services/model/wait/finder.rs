@@ -27,6 +27,7 @@ use crate::services::model::rollout::dependencies::{Readiness, State};
 use crate::services::model::slot::{self, Input, Replacement, Request, Slot, Step};
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::lifecycle;
+use crate::services::model::volumes::claims;
 use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::diagnosis::{self, Outage};
 use crate::services::model::volumes::loader::Loader;
@@ -171,12 +172,11 @@ impl<'a> Waits<'a> {
             remedies.push(Remedy::Explain { service });
         }
         if let Cause::Home(home, _) = &cause {
-            remedies.extend(diagnosis::declare_shared(editable, home));
             let mut volumes = self.volumes.borrow_mut();
             volumes.load_host(&home.node_id, &home.hostname)?;
-            if old.is_none() && !diagnosis::is_under_maintenance(volumes.homes(), home) {
-                remedies.extend(diagnosis::leave(editable, home));
-            }
+            let homes = volumes.homes();
+            let is_lost = old.is_none() && !diagnosis::is_under_maintenance(homes, home);
+            remedies.extend(diagnosis::leave(homes, editable, task, home, is_lost));
         }
 
         // A replica that waits for its data causes no outage if the disruption budget can spare it.
@@ -464,6 +464,9 @@ impl<'a> Waits<'a> {
             Decision::Conflict(homes) => {
                 diagnosis::resolve_conflict(volumes.homes(), service, homes)
             }
+            Decision::Outdated { home, .. } => {
+                diagnosis::resolve_outdated(volumes.homes(), service, home)
+            }
             Decision::AwaitHome { service, .. } => vec![Remedy::Explain {
                 service: service.clone(),
             }],
@@ -484,7 +487,7 @@ impl<'a> Waits<'a> {
             let cause = if pair::is_locked_out(&node) {
                 Cause::LockedHost(node)
             } else {
-                Cause::JobOnDownNode(node)
+                Cause::DownNode(node)
             };
             let remedies = remedies(&cause, service, task);
             return Ok((cause, remedies));
@@ -494,6 +497,12 @@ impl<'a> Waits<'a> {
             && let Some(found) = self.for_data(service, &self.decide(task)?)
         {
             return Ok(found);
+        }
+
+        if task::is_down(&node) && claims::stays_on_down_node(self.view, task)? {
+            let cause = Cause::DownNode(node);
+            let remedies = remedies(&cause, service, task);
+            return Ok((cause, remedies));
         }
 
         let lost = NodeRef::from(&*node);
@@ -542,7 +551,7 @@ impl<'a> Waits<'a> {
 fn waiting_since(task: &Task, cause: &Cause) -> Option<Timestamp> {
     let since = match cause {
         Cause::Predecessor { task, .. } => task.meta().updated_at,
-        Cause::LostNode(Some(node)) | Cause::JobOnDownNode(node) | Cause::LockedHost(node) => {
+        Cause::LostNode(Some(node)) | Cause::DownNode(node) | Cause::LockedHost(node) => {
             node.meta().updated_at
         }
         // A task may have been ready long before it was told to start.
@@ -556,6 +565,13 @@ fn waiting_since(task: &Task, cause: &Cause) -> Option<Timestamp> {
 /// Returns the remedies for a wait that the orchestrator imposes, such as for a dependency.
 fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
     match cause {
+        Cause::Predecessor { node, .. }
+            if task::is_down(node) && node.id != task.node_id && task::is_placed(task) =>
+        {
+            let node = NodeRef::from(&**node);
+            let start = Remedy::StartNode { node: node.clone() };
+            vec![start, Remedy::GiveUpTasks { node }]
+        }
         Cause::Predecessor { node, .. } => {
             let node = NodeRef::from(&**node);
             let read_log = Remedy::ReadEngineLog { node: node.clone() };
@@ -569,12 +585,13 @@ fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
             with: Report::Ps,
             then: Retry::Restart,
         }],
+        Cause::Rival(rival) => vec![Remedy::separate(task, rival)],
         Cause::SilentHome(node) => {
             let node = NodeRef::from(&**node);
             let start = Remedy::StartNode { node: node.clone() };
             vec![start, Remedy::RemoveNode { node }]
         }
-        Cause::JobOnDownNode(node) => {
+        Cause::DownNode(node) => {
             let node = NodeRef::from(&**node);
             let start = Remedy::StartNode { node: node.clone() };
             vec![start, Remedy::GiveUpTasks { node }]

@@ -29,7 +29,7 @@ use super::rollout::dependencies::{Awaited, State};
 use super::volumes::decision::{Decision, Home};
 use super::volumes::diagnosis::Outage;
 use crate::api::admin::AwaitedVolume;
-use crate::api::naming::{node_display_name, short_task_name};
+use crate::api::naming::{describe_volumes, node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, is_ready};
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState};
@@ -114,7 +114,7 @@ pub(crate) enum Cause {
     Home(Home, HomeFault),
     /// No single node has all of the task's data.
     NoHome(Decision),
-    /// A volume on a restored host is not yet known to have its data.
+    /// A volume on a host that stands in for another is not yet known to have its data.
     AwaitedVolume(AwaitedVolume),
     /// The node with the task's data has not reported since a restore.
     SilentHome(Arc<Node>),
@@ -126,6 +126,8 @@ pub(crate) enum Cause {
     },
     /// An earlier task must stop first.
     Predecessor { task: Arc<Task>, node: Arc<Node> },
+    /// This task of another replica runs a database on the same files.
+    Rival(Arc<Task>),
     RestartDelay {
         left: Duration,
         follows_failure: bool,
@@ -153,8 +155,9 @@ pub(crate) enum Cause {
     Acceptance(Arc<Node>),
     /// The node is pulling the image, mounting volumes or waiting for the health check.
     Agent(Arc<Node>),
-    /// The task belongs to a job, and had started on this node before the node went down.
-    JobOnDownNode(Arc<Node>),
+    /// The task must not run twice, and had started on this node before the node went down. It belongs
+    /// to a job, or to a database on a share.
+    DownNode(Arc<Node>),
     /// The task, or its predecessor, writes to a mount on this node, whose manager is locked.
     LockedHost(Arc<Node>),
     /// The task's node is unreachable or down, or was removed (`None`).
@@ -253,6 +256,7 @@ impl Wait {
             | Cause::Node { .. }
             | Cause::Home(..)
             | Cause::NoHome(_)
+            | Cause::Rival(_)
             | Cause::ClusterVolume { .. } => PENDING_MAX,
             Cause::Predecessor { task, .. } => {
                 RESPONSE_MAX + extra(task.spec().container().stop_grace_period)
@@ -268,7 +272,7 @@ impl Wait {
             Cause::Turn(_) | Cause::ReleaseCommand | Cause::EarlierCommand => {
                 (!self.avoids_outage).then_some(STEP_MAX)?
             }
-            Cause::Acceptance(_) | Cause::JobOnDownNode(_) => RESPONSE_MAX,
+            Cause::Acceptance(_) | Cause::DownNode(_) => RESPONSE_MAX,
             Cause::Agent(_) if self.task.status().state() == TaskState::Starting => {
                 let check = self.task.spec().container().healthcheck.as_ref();
                 STEP_MAX + extra(check.and_then(|check| check.start_period))
@@ -302,6 +306,7 @@ impl Wait {
             self.cause,
             Cause::Home(..)
                 | Cause::NoHome(_)
+                | Cause::Rival(_)
                 | Cause::AwaitedVolume(_)
                 | Cause::SilentHome(_)
                 | Cause::ClusterVolume { .. }
@@ -381,7 +386,7 @@ impl Wait {
         if matches!(self.cause, Cause::ReleaseCommand | Cause::EarlierCommand) {
             self.to_string()
         } else if self.is_for_data()
-            || matches!(self.cause, Cause::JobOnDownNode(_) | Cause::LockedHost(_))
+            || matches!(self.cause, Cause::DownNode(_) | Cause::LockedHost(_))
         {
             format!("{subject} {self}")
         } else if self.pending_reason().is_some() {
@@ -460,8 +465,8 @@ impl fmt::Display for Wait {
             }
             Cause::AwaitedVolume(volume) => write!(
                 f,
-                "waits for volume {}, which {} on the restored node {}",
-                volume.name,
+                "waits for {}, which {} on node {}",
+                describe_volumes(&[&volume.name]),
                 volume.condition(),
                 volume.node_name
             ),
@@ -480,6 +485,11 @@ impl fmt::Display for Wait {
                 task.id,
                 if is_ready(node) { "" } else { "unreachable " },
                 name(node)
+            ),
+            Cause::Rival(task) => write!(
+                f,
+                "waits for task {}, which runs a database on the same files",
+                short_task_name(task)
             ),
             Cause::RestartDelay { left, .. } => write!(
                 f,
@@ -522,7 +532,7 @@ impl fmt::Display for Wait {
                 let state = status.state().as_str_name().to_lowercase();
                 write!(f, "{state} on node {}{step}", name(node))
             }
-            Cause::JobOnDownNode(node) => write!(
+            Cause::DownNode(node) => write!(
                 f,
                 "waits for node {}, which is down and may still be running it",
                 name(node)

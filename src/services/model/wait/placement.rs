@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::usage::usage_of;
 use crate::api::constraint::unknown_key_warning;
 use crate::api::naming::node_display_name;
-use crate::api::task;
 use crate::api::types::{Node, Task, TaskSpec};
 use crate::services::model::csi::claims::{Cause, Obstacle};
 use crate::services::model::filters::nodes::{NodeIndex, Nodes};
@@ -13,6 +12,7 @@ use crate::services::model::filters::rejection::Reason;
 use crate::services::model::filters::survey::{RejectionGroup, Survey};
 use crate::services::model::filters::{Requirements, text};
 use crate::services::model::remedy::{NodeRef, Quoted, Remedy, TaskRemedy};
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::model::volumes::spec::Replica;
 
 /// Maximum number of services that are considered for moving away, to make room for a task.
@@ -101,7 +101,7 @@ pub(super) fn make_room(
 fn is_movable(task: &Task) -> bool {
     task.slot != 0
         && task.job_iteration.is_none()
-        && !task::writes_to_mount(task)
+        && !writes_to_mount(task)
         && Replica::of_task(task).is_none()
 }
 

@@ -61,18 +61,42 @@ fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {
         checks.add(Kind::VolumeMissed, Warning, name, message, remedies.clone());
     }
 
+    if let [oldest, .., newest] = service.data.crowd.as_slice() {
+        let [first, last] = [oldest, newest].map(|task| short_task_name(task));
+        let message = format!(
+            "tasks {first} and {last} run databases on the same files, which corrupts them; once one \
+             has stopped, it will not start there again"
+        );
+        let fix = [Remedy::separate(newest, oldest)];
+        checks.add(Kind::DatabaseShared, Critical, name, message, fix);
+    }
+
+    if let Some(target) = service.data.anonymous_database.clone() {
+        let message = format!(
+            "service {name} has its database in a volume without a name, so each restart empties it, \
+             and its next deploy will be refused"
+        );
+        let fix = [
+            Remedy::NameVolume { target },
+            Remedy::Prefer {
+                service: name.into(),
+            },
+        ];
+        checks.add(Kind::DatabaseAnonymous, Warning, name, message, fix);
+    }
+
     // A service with a release command needs the order start-first, which the remedy would end.
     if let Some(overlap) = service.data.overlap
         && release::command(service.service.spec()).is_none()
     {
         let message = format!(
-            "service {name} {overlap}, so two tasks will share its volume, which \
-             corrupts a database"
+            "service {name} {overlap}, so two tasks will share its volume; that suits a site \
+             with uploads, but corrupts a database"
         );
         let fix = [Remedy::Require {
             service: name.into(),
         }];
-        checks.add(Kind::VolumeShared, Warning, name, message, fix);
+        checks.add(Kind::VolumeShared, Note, name, message, fix);
     }
 }
 
@@ -210,9 +234,11 @@ fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
         // is about that node.
         let mut subject = service.name().to_owned();
         let kind = match &wait.cause {
-            Cause::Home(..) | Cause::NoHome(_) | Cause::AwaitedVolume(_) | Cause::SilentHome(_) => {
-                Kind::VolumeUnavailable
-            }
+            Cause::Home(..)
+            | Cause::NoHome(_)
+            | Cause::Rival(_)
+            | Cause::AwaitedVolume(_)
+            | Cause::SilentHome(_) => Kind::VolumeUnavailable,
             Cause::ClusterVolume { .. } => Kind::ClusterVolumeUnavailable,
             Cause::Allocation(Some(AllocationFailure::FreeAddress)) => Kind::SubnetExhausted,
             _ if wait.pending_reason().is_some() => Kind::TasksPending,

@@ -18,7 +18,7 @@ use crate::api::task::{ASSIGNED, COMPLETE, RUNNING, is_job};
 use crate::api::types::{Node, Task};
 use crate::raft::QuorumStatus;
 use crate::services::model::rollout::status::state_name;
-use crate::services::model::volumes::spec::Affinity;
+use crate::services::model::volumes::class::Affinity;
 use crate::services::model::wait::Wait;
 use crate::services::model::workload::{Goal, Workload, last_run};
 use crate::storage::{By, ReadTx, StoreError};

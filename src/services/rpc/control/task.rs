@@ -14,7 +14,6 @@ use crate::api::admin::RestorePhase;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{
     COMPLETE, READY, SHUTDOWN, has_stopped, is_runnable, is_terminal, started_state, time_in_state,
-    writes_to_mount,
 };
 use crate::api::types::*;
 use crate::api::{pair, time};
@@ -26,6 +25,7 @@ use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::slot::{self, StopCause, stop_task};
 use crate::services::model::tasks::lifecycle::stays_on_down_node;
+use crate::services::model::volumes::class::{DataUse, writes_to_mount};
 use crate::services::model::wait::{PENDING_MAX, Waits};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
@@ -217,7 +217,8 @@ impl<'a> Presenter<'a> {
     ///   the old container still runs. It is shown as started, or a pinned service would seem to
     ///   have no task at all.
     /// - We prepare a successor while its predecessor runs. It is shown as started, as Docker's is
-    ///   during its pull. Terraform would otherwise see only the old task, and report success.
+    ///   during its pull. Terraform would otherwise see only the old task, and report success. So is
+    ///   the task of a database, which is not told to start before it has a node.
     fn desired_state(&self, task: &Task) -> ControlResult<i32> {
         let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
         let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
@@ -229,7 +230,8 @@ impl<'a> Presenter<'a> {
         }
 
         let is_unstarted = task.desired_state == READY && !is_terminal(task);
-        if self.as_docker && is_unstarted && Succession::of(task).is_some() {
+        let is_database = || task.node_id.is_empty() && DataUse::of_task(task).is_database();
+        if self.as_docker && is_unstarted && (Succession::of(task).is_some() || is_database()) {
             return Ok(started_state(task));
         }
 
@@ -264,8 +266,12 @@ fn may_hide_wait(tx: &ReadTx, task: &Task, now: Timestamp) -> ControlResult<bool
             && tx.task_totals().total() <= SURVEYED_TASKS_MAX);
     }
 
-    let may_be_held = may_have_dependencies(task) || TaskFacts::is_deferred(task);
-    if task.desired_state == READY && !is_terminal(task) && may_be_held {
+    let may_be_held = || {
+        may_have_dependencies(task)
+            || TaskFacts::is_deferred(task)
+            || DataUse::of_task(task).is_database()
+    };
+    if task.desired_state == READY && !is_terminal(task) && may_be_held() {
         return Ok(true);
     }
 

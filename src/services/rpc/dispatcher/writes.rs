@@ -23,6 +23,7 @@ use crate::services::model::facts::{Interruption, TaskFacts};
 use crate::services::model::restore::Inventory;
 use crate::services::model::tasks::lifecycle::with_status;
 use crate::services::model::tasks::preparation;
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::model::volumes::tasks::before_report;
 use crate::storage::metrics::observe;
 use crate::storage::{StoreError, Tx};
@@ -305,7 +306,7 @@ fn is_interruption(task: &Task, status: &TaskStatus, context: &WriteContext<'_>)
 /// stay until its agent reports on it. That includes a job's task that keeps its slot, which would
 /// otherwise be repeated.
 pub(crate) fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
-    let awaits_report = task::writes_to_mount(task) || task.desired_state == task::COMPLETE;
+    let awaits_report = writes_to_mount(task) || task.desired_state == task::COMPLETE;
     if task.node_id != node_id || task::has_stopped(task) || awaits_report {
         return None;
     }

@@ -6,7 +6,7 @@
 //!
 //! Tasks of a removed service are deleted even on down nodes, because an agent that reconnects
 //! stops the tasks that are no longer assigned to it. The agent does not report those stops, so a
-//! task that [writes to a mount](task::writes_to_mount) is kept: a later task may have to wait for
+//! task that [writes to a mount](writes_to_mount) is kept: a later task may have to wait for
 //! it. When scaling down removes a slot, its failed tasks are retained for a while for diagnosis.
 
 #[cfg(test)]
@@ -30,6 +30,7 @@ use crate::services::model::facts::TaskFacts;
 use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::tasks::history::{RestartHistory, generation, is_own_failure};
 use crate::services::model::tasks::lifecycle::{self, SlotKey};
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::model::workload::{Goal, Workload, is_stale_iteration};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
@@ -469,7 +470,7 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
     } else {
         let node = tx.get::<Node>(&task.node_id)?;
         let awaits_report =
-            node.is_some_and(|node| !task::is_down(&node) || task::writes_to_mount(&task));
+            node.is_some_and(|node| !task::is_down(&node) || writes_to_mount(&task));
         if has_service || awaits_report || task.desired_state != REMOVE {
             return Ok(None);
         }
@@ -601,7 +602,7 @@ fn awaited_orphans(tasks: &[Arc<Task>]) -> Vec<String> {
     let orphans = tasks.iter().filter(|task| {
         task.node_id == last.node_id
             && task::observed_state(task) == ORPHANED
-            && task::writes_to_mount(task)
+            && writes_to_mount(task)
     });
     orphans.map(|task| task.id.clone()).collect()
 }

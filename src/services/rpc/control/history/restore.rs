@@ -496,10 +496,8 @@ impl Target {
         let id = self.id.clone();
         shares::record(tx, &spec.annotations().name, &self.shared_paths)?;
         let Some(index) = existing.map(|service| service.version()) else {
-            if let Some(twin) = service::twins::of_spec(&*tx, id.clone(), spec.clone())? {
-                twin.admit()?;
-            }
             let created = service::create(tx, id, spec, &self.ports)?;
+            service::twins::check_new(tx, &created, |_| true)?;
             pin::check_return(tx, &created)?;
             return Ok(Action::Create);
         };

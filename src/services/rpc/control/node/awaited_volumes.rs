@@ -1,4 +1,4 @@
-//! The requests that end the wait for the [volumes of a restored host](awaited).
+//! The requests that end the wait for [volumes whose data is unconfirmed](awaited).
 
 use std::ops::ControlFlow;
 
@@ -35,7 +35,7 @@ pub(crate) fn accept(tx: &mut Tx, request: &AcceptVolumesRequest) -> ControlResu
         if found.is_empty() {
             return Err(ControlError::precondition(format!(
                 "cannot accept volume {name}: the cluster is not waiting for it; see `swarmctl \
-                 cluster resume --dry-run`"
+                 doctor`"
             )));
         }
         volumes.extend(found.into_iter().map(|stored| stored.record));

@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
-use crate::api::admin::{PairEngineRequest, ReplaceEngineRequest};
+use crate::api::admin::{EngineHost, PairEngineRequest, ReplaceEngineRequest};
 use crate::api::naming::is_docker_engine;
 use crate::api::pair::{self, hidden_swarmd_id, is_worker};
+use crate::api::task;
 use crate::api::types::node_status::State;
 use crate::api::types::{Node, NodeRole};
 use crate::identity::{Caller, JoinToken};
@@ -15,7 +16,7 @@ use crate::services::model::restore::host;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::fetch;
 use crate::services::rpc::control::lookup::{default_cluster, load_root_ca};
-use crate::storage::{By, ReadTx, Tx};
+use crate::storage::{By, Query, ReadTx, Source as _, Tx};
 
 /// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
 pub(super) fn create(
@@ -152,6 +153,51 @@ fn restore_link(tx: &mut Tx, swarmd: &mut Node) -> ControlResult<()> {
     Ok(())
 }
 
+/// Returns the node that a paired Engine was before it joined again, if its homes have yet to pass on.
+/// Otherwise records the Engine's daemon.
+///
+/// After a leave, the host no longer knows that node, so it is found by the daemon's ID. Hosts that were
+/// cloned from one disk have the same ID, so that must be unambiguous, and the node must have left.
+pub(super) fn former_node(
+    tx: &mut Tx,
+    request: &PairEngineRequest,
+) -> ControlResult<Option<String>> {
+    if !request.former_engine_id.is_empty() && request.former_engine_id != request.engine_id {
+        return Ok(Some(request.former_engine_id.clone()));
+    }
+
+    if request.activate
+        && let [earlier] = tx
+            .find_records(Query::of_daemon(&request.daemon_id))?
+            .as_slice()
+        && earlier.record.node_id != request.engine_id
+    {
+        let has_left = |node: Arc<Node>| {
+            !task::is_ready(&node) && pair::effective_role(&node) == NodeRole::Worker as i32
+        };
+        if tx
+            .get::<Node>(&earlier.record.node_id)?
+            .is_none_or(has_left)
+        {
+            return Ok(Some(earlier.record.node_id.clone()));
+        }
+    }
+    record_daemon(tx, &request.engine_id, &request.daemon_id)?;
+    Ok(None)
+}
+
+/// Records the daemon of a paired Engine, unless that is known or its `swarmd` has not said it.
+pub(super) fn record_daemon(tx: &mut Tx, node_id: &str, daemon_id: &str) -> ControlResult<()> {
+    let host = EngineHost {
+        node_id: node_id.to_owned(),
+        daemon_id: daemon_id.to_owned(),
+    };
+    if !daemon_id.is_empty() && tx.get_record::<EngineHost>(node_id)?.as_ref() != Some(&host) {
+        tx.put_record(&host, node_id)?;
+    }
+    Ok(())
+}
+
 /// Marks the former node of an Engine as down. That node will never report again, so waiting for
 /// its deadline would only delay the restart of its tasks, after a reboot by two minutes.
 pub(super) fn retire(tx: &mut Tx, former_id: &str) -> ControlResult<()> {
@@ -161,7 +207,7 @@ pub(super) fn retire(tx: &mut Tx, former_id: &str) -> ControlResult<()> {
         status.message = pair::MESSAGE_RETIRED.to_owned();
         tx.update(node)?;
     }
-    Ok(())
+    Ok(tx.delete_record::<EngineHost>(former_id)?)
 }
 
 /// Unlinks `node` and its partner, if it has one. The caller stores or deletes `node`.

@@ -276,15 +276,19 @@ impl Nodes for ControlService {
         let manager_id = Caller::of(&request)?.node_id;
         let request = request.into_inner();
         required(&request.engine_id)?;
-        let pair = request.clone();
-        let create = move |tx: &mut Tx| super::pairs::create(tx, &manager_id, &pair);
-        self.update(create).await?;
-        let former_id = request.former_engine_id.clone();
-        if !former_id.is_empty() && former_id != request.engine_id {
+        let (engine_id, daemon_id) = (request.engine_id.clone(), request.daemon_id.clone());
+        let create = move |tx: &mut Tx| {
+            super::pairs::create(tx, &manager_id, &request)?;
+            super::pairs::former_node(tx, &request)
+        };
+        if let Some(former_id) = self.update(create).await? {
             // In the other order, a task with the affinity `prefer` would leave its data.
-            super::volumes::inherit(self, request).await?;
-            self.update(move |tx| super::pairs::retire(tx, &former_id))
-                .await?;
+            super::volumes::inherit(self, former_id.clone(), engine_id.clone()).await?;
+            let retire = move |tx: &mut Tx| {
+                super::pairs::retire(tx, &former_id)?;
+                super::pairs::record_daemon(tx, &engine_id, &daemon_id)
+            };
+            self.update(retire).await?;
         }
         Ok(Response::new(PairEngineResponse {}))
     }

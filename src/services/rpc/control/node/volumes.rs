@@ -1,23 +1,25 @@
 //! The requests that move the homes of stateful tasks: releasing a volume and replacing a node.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster_volumes;
 use crate::api::admin::awaited_volume::State;
 use crate::api::admin::{
-    AwaitedVolume, ForgetVolumeRequest, LocalVolume, PairEngineRequest, ReleaseVolumeRequest,
-    ReleaseVolumeResponse, TransferVolumesRequest, TransferVolumesResponse,
+    AwaitedVolume, ForgetVolumeRequest, LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse,
+    TransferVolumesRequest, TransferVolumesResponse,
 };
-use crate::api::naming::{describe_volumes, is_directory, node_display_name};
-use crate::api::task::{self, RUNNING};
+use crate::api::naming::{describe_volumes, node_display_name};
+use crate::api::pair;
+use crate::api::task::{self, ASSIGNED, COMPLETE, RUNNING};
 use crate::api::types::{Node, Service, Task};
+use crate::services::model::facts::TaskFacts;
 use crate::services::model::volumes::copy::{DataCopy, Role, Since};
-use crate::services::model::volumes::spec::local_volumes;
+use crate::services::model::volumes::loader::ByVolume;
+use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::{awaited, pin, stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::{ControlService, fetch, required};
-use crate::storage::{By, Query, Source as _, StoreError, Tx};
+use crate::storage::{By, Derived as _, Lookup, Query, Source as _, StoreError, Tx};
 
 /// Number of records per transaction. Each may bring the rewrite of a task.
 const RECORDS_PER_TRANSACTION: usize = 32;
@@ -28,9 +30,10 @@ enum Edit {
     Drop,
     /// An operator gives up the data, so no task waits for its copy after a restore either.
     Release,
+    /// An operator says that this node has the data.
     MoveTo(Box<Node>),
-    /// The data stays on its host, which now has this node ID.
-    SetNodeId(String),
+    /// The data stays on its host, which has joined again as this node.
+    Rejoin(Box<Node>),
 }
 
 /// Releases the local and the cluster volume of a name. Fails if it can release neither.
@@ -121,26 +124,19 @@ pub(super) async fn transfer(
     })
 }
 
-/// Gives an Engine that has joined again the copies of its former node, if it still has their
-/// volumes. A task whose volume is gone keeps waiting, because it would start empty. The host is the
-/// same, so it still has its directories.
+/// Gives an Engine that has joined again the copies of its former node.
 pub(super) async fn inherit(
     control: &ControlService,
-    request: PairEngineRequest,
+    former_id: String,
+    engine_id: String,
 ) -> ControlResult<()> {
-    let names = BTreeSet::from_iter(request.volume_names);
-    let matches = move |volume: &LocalVolume, copy: &DataCopy| {
-        copy.node_id == request.former_engine_id
-            && (is_directory(&volume.name) || names.contains(&volume.name))
-    };
+    let matches = move |_: &LocalVolume, copy: &DataCopy| copy.node_id == former_id;
     let keys = find(control, Query::all(), matches.clone()).await?;
     let edited = edit_all(control, keys, move |tx, volume, copy| {
-        let awaited = tx.get_record::<AwaitedVolume>((&copy.node_id, &volume.name))?;
-        let is_missing = awaited.is_some_and(|awaited| awaited.state() != State::Unchecked);
-        if !matches(volume, copy) || is_missing {
+        if !matches(volume, copy) {
             return Ok(Edit::Keep);
         }
-        Ok(Edit::SetNodeId(request.engine_id.clone()))
+        Ok(Edit::Rejoin(Box::new(fetch(tx, &engine_id)?)))
     });
     edited.await.map(drop)
 }
@@ -240,27 +236,12 @@ fn edit(
                     released.push((service, copy.node_id.clone()));
                     changed.push(copy);
                 }
-                Edit::SetNodeId(node_id) => {
-                    copies.push(DataCopy {
-                        node_id,
-                        first_task: None,
-                        ..copy.clone()
-                    });
+                Edit::Rejoin(node) => {
+                    copies.push(pass_on(tx, name, &copy, &node, State::Unchecked)?);
                     changed.push(copy);
                 }
                 Edit::MoveTo(node) => {
-                    awaited::end(tx, &copy.node_id, name)?;
-                    copies.push(DataCopy {
-                        node_id: node.id.clone(),
-                        hostname: node_display_name(&node),
-                        // A retired slot stays retired.
-                        since: match copy.since {
-                            Since::Retired => Since::Retired,
-                            _ => Since::Version(tx.stamp().version),
-                        },
-                        first_task: None,
-                        ..copy.clone()
-                    });
+                    copies.push(pass_on(tx, name, &copy, &node, State::Copied)?);
                     // The new node may turn out not to have the data.
                     if !copy.is_hint() {
                         copies.push(DataCopy {
@@ -288,11 +269,81 @@ fn edit(
             tasks::release_if_homeless(tx, &task)?;
         }
     }
+    defer_pending_tasks(tx, name)?;
 
     Ok(LocalVolume {
         copies: changed.into_iter().map(Into::into).collect(),
         ..old
     })
+}
+
+/// Returns a copy as it is on the `node` that stands in for its own. If it is a home and that node is a
+/// manager's host, the volume is awaited in `state`, so that no task starts before the host has looked.
+fn pass_on(
+    tx: &mut Tx,
+    name: &str,
+    copy: &DataCopy,
+    node: &Node,
+    mut state: State,
+) -> Result<DataCopy, StoreError> {
+    // A volume that the former node was known to lack has not appeared by itself.
+    let earlier = tx.get_record::<AwaitedVolume>((&copy.node_id, name))?;
+    if earlier.is_some_and(|it| it.state() != State::Unchecked) && state == State::Unchecked {
+        state = State::Missing;
+    }
+    awaited::end(tx, &copy.node_id, name)?;
+
+    let is_home = matches!(copy.role, Role::Home | Role::TentativeHome);
+    if is_home
+        && pair::swarmd_id(node).is_some()
+        && awaited::can_be_checked(&*tx, name)?
+        && tx.get_record::<AwaitedVolume>((&node.id, name))?.is_none()
+    {
+        let volume = AwaitedVolume {
+            node_id: node.id.clone(),
+            name: name.to_owned(),
+            service: copy.service.clone(),
+            state: state as i32,
+            ..AwaitedVolume::default()
+        };
+        tx.put_record(&volume, volume.key())?;
+    }
+
+    Ok(DataCopy {
+        node_id: node.id.clone(),
+        hostname: node_display_name(node),
+        // The home is newer than any pin, so none leads away from it. A retired slot stays retired.
+        since: match copy.since {
+            Since::Retired => Since::Retired,
+            _ => Since::Version(tx.stamp().version),
+        },
+        first_task: None,
+        ..copy.clone()
+    })
+}
+
+/// Replaces the tasks that wait for a node and would mount an awaited volume. The scheduler would place
+/// them, whereas a new task is deferred.
+fn defer_pending_tasks(tx: &mut Tx, name: &str) -> Result<(), StoreError> {
+    if tx.find_records(Query::awaited_named(name))?.is_empty() {
+        return Ok(());
+    }
+    for service_id in Lookup::<ByVolume>::read_in(tx, |index| index.ids(name))? {
+        let counts = tx.task_counts(&service_id);
+        if counts.sum(|desired, observed| desired <= COMPLETE && observed < ASSIGNED) == 0 {
+            continue;
+        }
+        for task in tx.find::<Task>(By::ServiceId(service_id))? {
+            if !task::is_placed(&task)
+                && task::is_runnable(&task)
+                && !TaskFacts::is_deferred(&task)
+                && awaited::of_task(&*tx, &task)?.is_some()
+            {
+                tasks::mark_released(tx, &task)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns true if a task may be writing to the copy, on a node that is not known to be lost.
@@ -319,7 +370,9 @@ fn users(tx: &Tx, volume: &LocalVolume, copy: &DataCopy) -> Result<Vec<Arc<Task>
         task.node_id == copy.node_id
             && task::is_runnable(task)
             && !task::is_terminal(task)
-            && local_volumes(task).contains(&volume.name)
+            && Replica::of_task(task).is_some_and(|it| {
+                task.job_iteration.is_none() && it.written().any(|name| *name == volume.name)
+            })
     });
     Ok(users)
 }

@@ -35,12 +35,10 @@ use crate::services::model::rollout::hold;
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::status::{set_hold, set_idle, set_run, show_if_stopped};
 use crate::services::model::rollout::stored::show_as_docker;
-use crate::services::model::volumes::spec::data_mounts;
 use crate::services::model::volumes::{options, pin, shares};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, StoreError, Tx};
 use ports::{PortClaim, PortIndex};
-use twins::Twin;
 
 impl ControlService {
     pub(super) async fn create_service(
@@ -53,7 +51,6 @@ impl ControlService {
         affinity::check(&id, &spec, None)?;
         variables::check_new_places(&spec, None)?;
         let shared_paths = shares::find(&spec, self.options.share_probe).await;
-        let twin = self.find_twin(&id, &spec).await?;
 
         let control = self.clone();
         let write = async move {
@@ -62,6 +59,9 @@ impl ControlService {
             let store = |tx: &mut Tx| -> ControlResult<Arc<Service>> {
                 shares::record(tx, &spec.annotations().name, &shared_paths)?;
                 let service = create(tx, id, spec, &claim)?;
+                // A limited client must learn nothing of another stack, whose volumes it cannot mount.
+                let scope = control.actor.scope.as_ref();
+                twins::check_new(tx, &service, |other| scope.is_none_or(|it| it.owns(other)))?;
                 check_not_revoked(tx, service.spec(), &ServiceSpec::default())?;
                 registries::record_credential(tx, &service, None)?;
                 Ok(service)
@@ -71,26 +71,7 @@ impl ControlService {
         let service = self.write(write).await?;
 
         let message = |service| CreateServiceResponse { service };
-        let twin = twin.filter(|_| !self.is_plan);
-        Ok(warnings::respond(self, service, None, Rollback::None, twin, message).await)
-    }
-
-    /// Returns a service that runs the same program on the same data as a new one, or fails if that
-    /// must be prevented. The search reads many services, so it does not hold up a transaction.
-    async fn find_twin(&self, id: &str, spec: &ServiceSpec) -> ControlResult<Option<Twin>> {
-        if data_mounts(spec.task()).next().is_none() {
-            return Ok(None);
-        }
-
-        let store = self.store.clone();
-        let (id, spec) = (id.to_owned(), spec.clone());
-        let found = blocking(move || store.view(|view| twins::of_spec(view, id, spec))).await?;
-
-        // A limited client must learn nothing of another stack, whose volumes it cannot mount anyway.
-        let scope = self.actor.scope.as_ref();
-        let twin = found.filter(|twin| scope.is_none_or(|scope| scope.owns(twin.existing())));
-        twin.as_ref().map_or(Ok(()), Twin::admit)?;
-        Ok(twin)
+        Ok(warnings::respond(self, service, None, Rollback::None, message).await)
     }
 
     pub(super) async fn get_service(
@@ -252,6 +233,7 @@ pub(super) fn create(
     // These checks depend on other objects, so they must run in the transaction.
     check_volumes(tx, &service)?;
     check_volume_options(tx, &service, None)?;
+    twins::check_named(&service)?;
     let spec = service.spec();
     limits::check(tx, spec, None)?;
     check_networks(tx, spec)?;

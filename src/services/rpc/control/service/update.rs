@@ -14,9 +14,10 @@ use tonic::Response;
 use super::ports::PortClaim;
 use super::{
     check_added_networks, check_ingress_available, check_networks, check_not_revoked,
-    check_secrets_and_configs, check_volume_options, claim_ports, missing_added_network, warnings,
+    check_secrets_and_configs, check_volume_options, claim_ports, missing_added_network, twins,
+    warnings,
 };
-use crate::api::change::ChangeKind;
+use crate::api::change::{ChangeKind, revision};
 use crate::api::release::command;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
@@ -103,7 +104,7 @@ impl ControlService {
         let (service, old) = self.write(write).await?;
 
         let message = |service| UpdateServiceResponse { service };
-        Ok(warnings::respond(self, service, old, rollback, None, message).await)
+        Ok(warnings::respond(self, service, old, rollback, message).await)
     }
 }
 
@@ -151,6 +152,9 @@ pub(crate) fn update(
         check_added_networks(tx, &change.spec, &old_spec)?;
         rollout::replace_spec(tx, &mut service, change.spec, time::now())?;
         check_volume_options(tx, &service, Some(&old_spec))?;
+        if replaces_tasks(&old_spec, service.spec()) {
+            twins::check_named(&service)?;
+        }
     }
 
     // For a job, the update may also start a run or change the schedule.
@@ -184,6 +188,13 @@ pub(crate) fn update(
     // The store rejects the write if the service has changed since this version.
     set_version(&mut service, version);
     Ok(tx.update(service)?)
+}
+
+/// Returns true if an update forces a restart, or changes the template of the tasks.
+fn replaces_tasks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let (was, is) = (revision(old), revision(new));
+    old.task().force_update != new.task().force_update
+        || (was.task, was.endpoint) != (is.task, is.endpoint)
 }
 
 /// Rolls `service` back from the spec `old`. Only the registry credentials are taken from `sent`,

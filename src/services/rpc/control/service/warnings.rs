@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tonic::Response;
 
-use super::twins::Twin;
 use super::writers;
 use crate::api::change::{ChangeKind, has_same_mounts};
 use crate::api::constraint::unknown_key_warning;
@@ -27,11 +26,12 @@ use crate::services::model::remedy::{Remedy, TaskRemedy};
 use crate::services::model::restore;
 use crate::services::model::rollout::{self, dependencies};
 use crate::services::model::variables;
+use crate::services::model::volumes::class::{Affinity, Overlap};
 use crate::services::model::volumes::decision::{Decision, Home, by_node, list};
 use crate::services::model::volumes::diagnosis;
 use crate::services::model::volumes::homes::Homes;
-use crate::services::model::volumes::spec::{self, Affinity, Overlap, Policy, Replica, Scale};
-use crate::services::model::volumes::{options, pin, stored};
+use crate::services::model::volumes::spec::{self, Policy, Replica, Scale};
+use crate::services::model::volumes::{pin, stored};
 use crate::services::model::wait::cluster_volumes;
 use crate::services::model::workload::{Goal, Workload};
 use crate::services::rpc::control::ControlService;
@@ -54,7 +54,6 @@ pub(super) async fn respond<T>(
     service: Arc<Service>,
     old: Option<Arc<Service>>,
     rollback: Rollback,
-    twin: Option<Twin>,
     message: impl FnOnce(Option<Service>) -> T,
 ) -> Response<T> {
     let store = &control.store;
@@ -76,7 +75,6 @@ pub(super) async fn respond<T>(
     if store.view(restore::is_paused) {
         texts.push(restore::PAUSED.to_owned());
     }
-    texts.extend(twin.as_ref().map(Twin::warning));
 
     // These come last, because the number of warnings is limited and the others concern data.
     let constraints = service
@@ -242,7 +240,6 @@ fn collect(
     let mut texts = Vec::new();
     texts.extend(writers::describe_replicas(view, service, old)?);
     let old = old.map(Service::spec);
-    texts.extend(old.and_then(|old| options::describe_change(service.spec(), old)));
 
     // Warn of labels that have no effect.
     for ignored in dependencies::ignored(view, service)? {
@@ -501,7 +498,7 @@ fn missed_data(
                 ));
                 continue;
             }
-            Decision::Conflict(_) => {
+            Decision::Conflict(_) | Decision::Outdated { .. } => {
                 texts.push(format!("service {name} will wait: it {decision}"));
                 continue;
             }

@@ -9,22 +9,10 @@ use std::sync::Arc;
 use crate::api::constraint;
 use crate::api::naming::{describe_volumes, is_directory};
 use crate::api::types::port_config::PublishMode;
-use crate::api::types::{Mount, Node, Service, mount};
+use crate::api::types::{Node, Service};
 use crate::api::{pair, task};
-use crate::services::model::volumes::directories::host_path;
-use crate::services::model::volumes::servers::keeps_data;
-use crate::services::model::volumes::spec::{Affinity, data_mounts, is_local_volume};
+use crate::services::model::volumes::class::{Affinity, DataUse, Place};
 use crate::storage::{By, ReadTx, StoreError};
-
-/// Returns the name of the volume, or the path of the directory, in which a mount keeps user data.
-///
-/// Returns `None` for a cluster volume, whose writers the scheduler limits, and for a template such
-/// as `data-{{.Task.Slot}}`, which exists to keep writers apart.
-pub(super) fn data_name(mount: &Mount) -> Option<&str> {
-    let volume = (mount.r#type() == mount::Type::Volume).then_some(mount.source.as_str());
-    let name = host_path(mount).or(volume)?;
-    (keeps_data(mount) && !name.contains("{{")).then_some(name)
-}
 
 /// Warns if a write makes several replicas share data, as when a database is scaled to 2.
 pub(super) fn describe_replicas(
@@ -32,17 +20,28 @@ pub(super) fn describe_replicas(
     service: &Service,
     old: Option<&Service>,
 ) -> Result<Option<String>, StoreError> {
+    let name = &service.spec().annotations().name;
+    let replicas = task::replicas(service);
+    let was_single = old.is_some_and(|old| task::replicas(old) == 1);
     let mut shared = common_data(service);
     if shared.is_empty() {
         return Ok(None);
+    }
+
+    // The replicas of a database never share their files, but do share the service's clients.
+    if DataUse::of(service.spec()).is_database() {
+        return Ok(was_single.then(|| {
+            format!(
+                "service {name} now has {replicas} replicas, and each new one starts an empty database \
+                 on another node; unless they form a cluster: docker service scale {name}=1"
+            )
+        }));
     }
 
     // One host can have two node objects, of which only the Engine runs tasks.
     let mut nodes = view.find::<Node>(By::All)?;
     nodes.retain(|node| pair::engine_id(node).is_none() && !task::is_drained(node));
 
-    let name = &service.spec().annotations().name;
-    let replicas = task::replicas(service);
     if let Some(node_count) = crowded_nodes(service, &nodes) {
         if let Some(old) = old
             && crowded_nodes(old, &nodes).is_some()
@@ -59,7 +58,7 @@ pub(super) fn describe_replicas(
     }
 
     // The replicas can spread. That is no better for a database that was alone with its volume.
-    if old.is_none_or(|old| task::replicas(old) != 1) {
+    if !was_single {
         return Ok(None);
     }
     let volume = shared.iter().find(|data| !is_directory(data));
@@ -79,13 +78,16 @@ fn common_data(service: &Service) -> BTreeSet<&str> {
         ports.any(|port| port.publish_mode() == PublishMode::Host && port.published_port != 0);
     let is_one_per_node = has_host_port || spec.task().placement().max_replicas == 1;
 
+    let data = DataUse::of(spec);
     if task::replicas(service) < 2 || is_one_per_node || Affinity::is_waived(spec) {
         return BTreeSet::new();
     }
 
-    data_mounts(spec.task())
-        .filter(|mount| is_on_node(mount))
-        .filter_map(data_name)
+    // A template such as `data-{{.Task.Slot}}` exists to keep writers apart.
+    let local = data.written().filter(|it| it.place == Place::Local);
+    local
+        .map(|it| it.source.text())
+        .filter(|name| !name.contains("{{"))
         .collect()
 }
 
@@ -103,9 +105,4 @@ fn crowded_nodes(service: &Service, nodes: &[Arc<Node>]) -> Option<u64> {
 
     let is_database = Affinity::labelled(service.spec()) == Some(Affinity::Require);
     (task::replicas(service) > count && (count == 1 || is_database)).then_some(count)
-}
-
-/// Returns true if each node has its own data for this mount, unlike with NFS or a plugin.
-pub(super) fn is_on_node(mount: &Mount) -> bool {
-    is_local_volume(mount) || host_path(mount).is_some()
 }

@@ -4,7 +4,8 @@ use crate::api::labels::AFFINITY_LABEL;
 use crate::api::types::ServiceSpec;
 use crate::api::types::service_spec::Mode;
 use crate::api::validate::Invalid;
-use crate::services::model::volumes::spec::{Affinity, Replica};
+use crate::services::model::volumes::class::{Affinity, DataUse};
+use crate::services::model::volumes::spec::Replica;
 
 /// Refuses `require` or `prefer` if it can have no effect. A service that already has such a label
 /// in its `old` spec can still be updated.
@@ -22,17 +23,17 @@ pub(crate) fn check(
 }
 
 fn obstacle(service_id: &str, spec: &ServiceSpec) -> Option<&'static str> {
-    if Affinity::labelled(spec)? == Affinity::None {
-        return None;
-    }
+    let label = Affinity::labelled(spec).filter(|it| *it != Affinity::None)?;
     if matches!(spec.mode, Some(Mode::Global(_) | Mode::GlobalJob(_))) {
         return Some("the tasks of a global service never change nodes");
     }
-    let replica = Replica::of_spec(service_id, spec, 1);
-    let has_volumes = replica.is_some_and(|replica| replica.volumes().next().is_some());
+
+    // With `prefer`, even a database in an anonymous volume is allowed.
+    let has_volumes = Replica::of_spec(service_id, spec, 1).is_some()
+        || (label == Affinity::Prefer
+            && DataUse::of(spec).mounts.iter().any(|it| !it.mount.readonly));
     (!has_volumes).then_some(
-        "the service mounts no named local volume and no host directory (system paths, volumes \
-         with a driver or driver options, and names that depend on the node or the task's ID do \
-         not count)",
+        "the service mounts no named volume and no host directory (sockets, cluster volumes and names \
+         that depend on the task's ID do not count)",
     )
 }

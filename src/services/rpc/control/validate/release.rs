@@ -8,7 +8,8 @@ use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Service, ServiceSpec};
 use crate::services::model::csi::claims;
 use crate::services::model::release::spec::words;
-use crate::services::model::volumes::spec::{Affinity, Replica, is_database};
+use crate::services::model::volumes::class::{Affinity, DataUse, Writers};
+use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::stored;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::storage::{StoreError, Tx};
@@ -56,11 +57,11 @@ pub(crate) fn check_volumes(tx: &Tx, service: &Service) -> ControlResult<()> {
 /// own tasks are running.
 fn volume_obstacle(tx: &Tx, service: &Service) -> Result<Option<String>, StoreError> {
     let spec = service.spec();
-    let mounts = &spec.task().container().mounts;
-    if let Some(mount) = mounts.iter().find(|mount| mount.source.contains(".Slot")) {
+    let data = DataUse::of(spec);
+    if let Some(mount) = data.mounts.iter().find(|mount| mount.is_per_slot()) {
         return Ok(Some(format!(
             "each slot has its own volume {:.100}",
-            mount.source
+            mount.source.text()
         )));
     }
 
@@ -84,7 +85,7 @@ fn volume_obstacle(tx: &Tx, service: &Service) -> Result<Option<String>, StoreEr
         )));
     }
 
-    if is_database(spec) {
+    if data.writers() == Writers::OneServer {
         return Ok(Some(
             "a database server allows only one task on its data".to_owned(),
         ));

@@ -16,10 +16,11 @@ use super::facts::{
 use crate::api::labels::{MAX_UNAVAILABLE_LABEL, SCHEDULE_LABEL};
 use crate::api::release::{is_owned, owner_id};
 use crate::api::stack::set_stopped;
-use crate::api::task::{is_job, writes_to_mount};
+use crate::api::task::is_job;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::facts::{TaskFacts, reason_of};
+use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::testutil::{is_held, is_stopped};
 use crate::storage::{Action, AnyObject, EventBatch};
 
