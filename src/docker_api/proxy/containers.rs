@@ -14,10 +14,11 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::upstream::Upstream;
-use crate::api::types::Mount;
+use crate::api::types::task_spec::Runtime;
+use crate::api::types::{Annotations, ContainerSpec, Mount, TaskSpec};
 use crate::docker_api::request::Call;
 use crate::docker_api::{Error, Result};
-use crate::services::model::volumes::class::DataMount;
+use crate::services::model::volumes::class::DataUse;
 
 /// Forwards a request for `action`, unless a container that writes to a volume could then outlive
 /// its task.
@@ -67,32 +68,46 @@ fn service_of_writer(container: &Value) -> Option<&str> {
         .as_str()?
         .ends_with(label("com.docker.swarm.task.id")?);
     let mounts = container["HostConfig"]["Mounts"].as_array()?;
-    let is_writer = mounts
-        .iter()
-        .any(|mount| has_data(mount) && mount["ReadOnly"] != true);
-    if is_task && is_writer {
+    if is_task && writes_data(&container["Config"], mounts) {
         label("com.docker.swarm.service.name")
     } else {
         None
     }
 }
 
-fn has_data(mount: &Value) -> bool {
-    let source = mount["Source"].as_str().unwrap_or_default();
-    match mount["Type"].as_str() {
-        Some("volume") => !source.is_empty(),
-        // An Engine binds a cluster volume from its plugin's directory.
-        _ if source.contains("/propagated-mount/") => true,
-        Some("bind") => {
-            let bind = Mount {
-                source: source.to_owned(),
-                target: mount["Target"].as_str().unwrap_or_default().to_owned(),
+fn writes_data(config: &Value, mounts: &[Value]) -> bool {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let texts = |value: &Value| Vec::from_iter(value.as_array().into_iter().flatten().map(text));
+
+    let mut binds = Vec::new();
+    for mount in mounts.iter().filter(|it| it["ReadOnly"] != true) {
+        let source = text(&mount["Source"]);
+        match mount["Type"].as_str() {
+            Some("volume") if !source.is_empty() => return true,
+            // An Engine binds a cluster volume from its plugin's directory.
+            _ if source.contains("/propagated-mount/") => return true,
+            Some("bind") => binds.push(Mount {
+                source,
+                target: text(&mount["Target"]),
                 ..Mount::default()
-            };
-            DataMount::of(&bind).is_some_and(|it| it.is_written())
+            }),
+            _ => {}
         }
-        _ => false,
     }
+
+    // Whether a directory holds data can depend on the program.
+    let spec = TaskSpec {
+        runtime: Some(Runtime::Container(ContainerSpec {
+            image: text(&config["Image"]),
+            args: texts(&config["Cmd"]),
+            env: texts(&config["Env"]),
+            mounts: binds,
+            ..ContainerSpec::default()
+        })),
+        ..TaskSpec::default()
+    };
+    let data = DataUse::new(&Annotations::default(), &spec);
+    data.written().next().is_some()
 }
 
 #[cfg(test)]
@@ -109,12 +124,18 @@ mod tests {
             ("/db.1.t1", "volume", "", false, None),
             ("/db.1.t1", "bind", "/run/docker.sock", false, None),
             ("/db.1.t1", "bind", "/srv/db", false, Some("db")),
+            ("/db.1.t1", "bind", "/run/media/db", false, Some("db")),
             ("/copy", "volume", "data", false, None),
         ] {
-            let mount = json!({ "Type": kind, "Source": source, "ReadOnly": is_read_only });
+            let mount = json!({
+                "Type": kind,
+                "Source": source,
+                "Target": "/data",
+                "ReadOnly": is_read_only,
+            });
             let container = json!({
                 "Name": name,
-                "Config": { "Labels": {
+                "Config": { "Image": "redis", "Labels": {
                     "com.docker.swarm.task.id": "t1",
                     "com.docker.swarm.service.name": "db",
                 }},

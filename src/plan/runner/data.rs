@@ -7,7 +7,7 @@ use super::changes::list;
 use super::journal::serves;
 use crate::api::admin::{DataLeft, ServicePlan};
 use crate::api::naming::{is_directory, node_display_name};
-use crate::api::types::{Node, Service, ServiceSpec, Task, mount};
+use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::services::model::volumes::class::DataUse;
 use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::spec::Replica;
@@ -90,14 +90,9 @@ fn lost_anonymous_volumes(
         {
             continue;
         }
-        for mount in &old.spec().container().mounts {
-            let is_anonymous = mount.r#type() == mount::Type::Volume && mount.source.is_empty();
-            // A volume with driver options is usually a network file system.
-            let options = &mount.volume_options().driver_config().options;
-            if is_anonymous && options.is_empty() && !mount.readonly {
-                targets.insert(mount.target.clone());
-            }
-        }
+        let mounts = DataUse::of_task(&old).mounts.into_iter();
+        let emptied = mounts.filter(|it| it.is_emptied() && !it.mount.readonly);
+        targets.extend(emptied.map(|it| it.mount.target.clone()));
     }
     Ok(targets)
 }

@@ -237,7 +237,14 @@ fn advice(world: &World, service: &str) -> String {
     let texts = findings
         .filter(|finding| finding.subject == service)
         .map(|finding| format!("{}\n{}", finding.message, finding.fix));
-    Vec::from_iter(texts).join("\n")
+    let text = Vec::from_iter(texts).join("\n");
+
+    // Some writes have the real time and others the script's, so a duration would differ in each run.
+    let mut parts = Vec::from_iter(text.split(" has waited "));
+    for part in parts.iter_mut().skip(1) {
+        *part = part.trim_start_matches(char::is_alphanumeric);
+    }
+    parts.join(" has waited a while")
 }
 
 async fn deploy(

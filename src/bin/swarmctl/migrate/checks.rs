@@ -377,7 +377,7 @@ fn check_homes(findings: &mut Findings, state: &State, inventory: &Inventory) {
         inventory.service_names(|it| DataUse::of(it.spec()).anonymous_database().is_some()),
         &format!(
             "Each deploy empties such a database. Save a dump, and give the volume a name. If the \
-             data may be lost, add the label {AFFINITY_LABEL}=prefer."
+             data may be lost, add the label {AFFINITY_LABEL}=prefer, or none for a global service."
         ),
     );
     if state.nodes.iter().filter(|node| !is_swarmd(node)).count() < 2 {

@@ -13,7 +13,8 @@ use std::fmt;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::{is_unprintable, node_display_name};
 use crate::api::pair::stale_mount_command;
-use crate::api::types::{Node, Task};
+use crate::api::task::is_global;
+use crate::api::types::{Node, Service, Task};
 use crate::storage::dir::remedy::shell_word;
 pub use managers::{ManagerRemedy, Quoted, Rejoin};
 pub use names::NodeNames;
@@ -266,6 +267,7 @@ pub enum Remedy {
     /// Keep a database in a named volume instead of the anonymous one at `target`.
     NameVolume {
         target: String,
+        is_global: bool,
     },
     /// Decide for each service with local volumes whether it may move to a node without its data.
     ChooseAffinity,
@@ -288,6 +290,13 @@ pub enum Remedy {
 }
 
 impl Remedy {
+    pub(crate) fn name_volume(service: &Service, target: &str) -> Remedy {
+        Remedy::NameVolume {
+            target: target.to_owned(),
+            is_global: is_global(service),
+        }
+    }
+
     /// Returns the remedies for a network that is short of addresses, of which `down_workers` are
     /// held by workers that are down. A node keeps its addresses until it is removed, since it may
     /// still be running. Workers that an autoscaler has deleted can thus fill the ingress network.
@@ -581,9 +590,11 @@ impl Remedy {
                 "if service {first} replaces service {second}, run `docker service rm {second}`; \
                  {SEPARATE_FILES}"
             ),
-            Remedy::NameVolume { target } => format!(
-                "save a dump of any data that it has, and give the volume a name, as in {}",
-                shell_word(&format!("data:{target}"))
+            Remedy::NameVolume { target, is_global } => format!(
+                "save a dump of any data that it has, and give the volume a name, as in {}; if the \
+                 data may be lost, add the label {AFFINITY_LABEL}={}",
+                shell_word(&format!("data:{target}")),
+                if *is_global { "none" } else { "prefer" }
             ),
             Remedy::ChooseAffinity => format!(
                 "give a proxy, a cache or a service on shared storage the label \

@@ -190,7 +190,7 @@ impl Slot {
 enum State {
     /// A successor that gets no address and no node while it waits for dependencies or the budget,
     /// because it may get those only at the expense of its predecessor. Also any task that waits
-    /// for a volume of a restored host.
+    /// for a volume of a host that stands in for another.
     Deferred,
     /// The desired state is READY: its node creates the container, but does not start it.
     Prepared,

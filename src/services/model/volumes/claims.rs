@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::class::{Affinity, DataUse, Place};
+use super::class::{Affinity, DataUse};
 use super::spec::{Policy, Replica};
 use super::stored;
 use crate::api::admin::DatabaseClaim;
@@ -26,10 +26,9 @@ type Key = (String, String);
 
 /// Returns the keys of the claims that a task holds while it runs on its node.
 fn keys(replica: &Replica, policy: &Policy, node_id: &str) -> Vec<Key> {
-    // The scheduler or a plugin limits the users of a managed volume.
-    let is_ours = |place| place != Place::Managed || policy.label == Some(Affinity::Require);
-    let database = replica.any_database().filter(|it| is_ours(it.place));
-    let local = database.and_then(|it| Some((it.files.clone()?, node_id.to_owned())));
+    let local = replica
+        .local_files(policy)
+        .map(|files| (files.clone(), node_id.to_owned()));
     let shared = replica
         .shared_files(policy)
         .map(|files| (files.clone(), String::new()));
@@ -55,7 +54,7 @@ pub(crate) fn is_exclusive(source: &impl Source, task: &Task) -> Result<bool, St
 
 /// Returns true if a task that was told to start keeps its slot while its node is down, because its
 /// database is on a share. That node may have lost only the managers, and still be writing.
-pub(crate) fn stays_on_down_node(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
+pub(crate) fn is_kept_on_down_node(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
     if task.desired_state < task::RUNNING || !task::is_placed(task) {
         return Ok(false);
     }

@@ -116,7 +116,7 @@ pub(crate) struct Replica {
     /// The other writable mounts, which only the label `require` makes local.
     others: Vec<String>,
     /// The writable volumes whose names depend on the slot.
-    pub(super) per_slot: Vec<String>,
+    pub per_slot: Vec<String>,
     /// The writable volumes that have a [device](device_of), by name.
     pub(super) devices: Vec<(String, Place, String)>,
     database: Option<Database>,
@@ -265,6 +265,14 @@ impl Replica {
     /// Returns the replica's database, whatever its service's label is now.
     pub(super) fn any_database(&self) -> Option<&Database> {
         self.database.as_ref()
+    }
+
+    /// Returns the identity of the replica's database on one node, unless the scheduler or a plugin limits
+    /// the users of its volume.
+    pub(crate) fn local_files(&self, policy: &Policy) -> Option<&String> {
+        let database = self.database.as_ref()?;
+        let is_ours = database.place != Place::Managed || policy.label == Some(Affinity::Require);
+        database.files.as_ref().filter(|_| is_ours)
     }
 
     /// Returns the identity of the replica's database on all nodes, if it is on a share.

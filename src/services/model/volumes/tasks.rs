@@ -63,7 +63,7 @@ pub(crate) fn binding(source: &impl Source, task: &Task) -> Result<Binding, Stor
     if TaskFacts::is_released(task) {
         return Ok(Binding::Misplaced);
     }
-    if claims::stays_on_down_node(source, task)? {
+    if claims::is_kept_on_down_node(source, task)? {
         return Ok(Binding::Required);
     }
 

@@ -499,7 +499,7 @@ impl<'a> Waits<'a> {
             return Ok(found);
         }
 
-        if task::is_down(&node) && claims::stays_on_down_node(self.view, task)? {
+        if task::is_down(&node) && claims::is_kept_on_down_node(self.view, task)? {
             let cause = Cause::DownNode(node);
             let remedies = remedies(&cause, service, task);
             return Ok((cause, remedies));

@@ -71,17 +71,12 @@ fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {
         checks.add(Kind::DatabaseShared, Critical, name, message, fix);
     }
 
-    if let Some(target) = service.data.anonymous_database.clone() {
+    if let Some(target) = &service.data.anonymous_database {
         let message = format!(
             "service {name} has its database in a volume without a name, so each restart empties it, \
              and its next deploy will be refused"
         );
-        let fix = [
-            Remedy::NameVolume { target },
-            Remedy::Prefer {
-                service: name.into(),
-            },
-        ];
+        let fix = [Remedy::name_volume(&service.service, target)];
         checks.add(Kind::DatabaseAnonymous, Warning, name, message, fix);
     }
 

@@ -175,8 +175,7 @@ impl ControlService {
         ControlService { allocator, ..self }
     }
 
-    /// Omits the general advice on volume affinity, which would bury the warnings of a plan. Also
-    /// omits the warning of a twin, which a plan gives once it has all services of the deploy.
+    /// Omits the general advice on volume affinity, which would bury the warnings of a plan.
     pub(crate) fn for_plan(self) -> ControlService {
         ControlService {
             is_plan: true,

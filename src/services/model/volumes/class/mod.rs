@@ -117,6 +117,11 @@ impl<'a> DataMount<'a> {
         !self.mount.readonly && self.place != Place::NoData && !self.source.text().is_empty()
     }
 
+    /// Returns true for an anonymous volume that the Engine creates anew for each task.
+    pub(crate) fn is_emptied(&self) -> bool {
+        self.source == Source::Volume("") && device_of(self.mount).is_empty()
+    }
+
     pub(crate) fn is_cluster_volume(&self) -> bool {
         self.mount.r#type() == MountType::Cluster
     }
@@ -311,7 +316,7 @@ impl<'a> DataUse<'a> {
     /// Returns true if a server's data directory is in a mount that outlives the task.
     pub(super) fn has_data_directory(&self) -> bool {
         self.data_directory()
-            .is_some_and(|(_, mount)| !is_emptied(&mount))
+            .is_some_and(|(_, mount)| !mount.is_emptied())
     }
 
     /// Returns true if the tasks keep a database in a mount, and no label allows a second one there.
@@ -324,7 +329,7 @@ impl<'a> DataUse<'a> {
     pub fn anonymous_database(&self) -> Option<&'a str> {
         let (directory, mount) = self.data_directory()?;
         let is_guarded = !self.is_command && self.label.is_none_or(|it| it == Affinity::Require);
-        let target = is_emptied(&mount).then_some(mount.mount.target.as_str());
+        let target = mount.is_emptied().then_some(mount.mount.target.as_str());
         directory.hidden_by.or(target).filter(|_| is_guarded)
     }
 
@@ -437,11 +442,6 @@ impl<'a> DataUse<'a> {
                     .any(|old| old.mount.source == it.mount.source)
         })
     }
-}
-
-/// Returns true for an anonymous volume that the Engine creates anew for each task.
-fn is_emptied(data: &DataMount<'_>) -> bool {
-    data.source == Source::Volume("") && device_of(data.mount).is_empty()
 }
 
 /// Returns true if the task can store data that a successor on its node would share. While that node

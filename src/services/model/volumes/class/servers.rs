@@ -181,10 +181,10 @@ fn declared_volume(container: &ContainerSpec) -> Option<&'static str> {
         .trim_start_matches("docker.io/")
         .trim_start_matches("library/");
     let (repository, tag) = image.split_once(':').unwrap_or((image, ""));
-    let major = tag.split(['.', '-']).next()?.parse::<u32>();
+    let major = tag.split(['.', '-']).next()?.parse::<u32>().ok();
     match repository {
         "mongo" => Some("/data/db"),
-        "postgres" | "postgis/postgis" if major.is_ok_and(|it| it < 18) => {
+        "postgres" | "postgis/postgis" if major.is_some_and(|it| it < 18) => {
             Some("/var/lib/postgresql/data")
         }
         _ => None,

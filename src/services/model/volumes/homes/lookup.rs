@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Homes, Owner, User};
 use crate::api::task;
 use crate::api::types::{Node, Task};
-use crate::services::model::volumes::class::{Affinity, Place};
+use crate::services::model::volumes::class::Affinity;
 use crate::services::model::volumes::copy::{DataCopy, home_of};
 use crate::services::model::volumes::decision::{Decision, Facts, Home, Neighbor, decide};
 use crate::services::model::volumes::maintenance::Key;
@@ -73,7 +73,7 @@ impl Homes {
             let policy = &self.owner_of(user)?.policy;
             let database = user.replica.database(policy)?;
             let is_local = user.replica.shared_files(policy).is_none();
-            (is_local && database.place != Place::Managed).then_some(database)
+            (is_local && user.replica.local_files(policy).is_some()).then_some(database)
         };
         let database = database_of(user)?;
         let task_ids = self.databases.get(database.files.as_ref()?)?;

@@ -10,6 +10,7 @@ mod neighbors;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) use apart::{LeftData, MissedData};
@@ -149,10 +150,17 @@ impl Homes {
         let mut homes = Homes::default();
         homes.observe_cluster(&default_cluster(view)?.unwrap_or_default());
 
-        let volumes = replicas.iter().flat_map(Replica::mounted);
-        let named = BTreeSet::from_iter(volumes).into_iter();
-        let own = Query::volumes_of(&service.spec().annotations().name);
-        for query in named.map(|name| Query::volumes_named(name)).chain([own]) {
+        let mut queries = vec![Query::volumes_of(&service.spec().annotations().name)];
+        let policy = homes.policy(service);
+        for name in BTreeSet::from_iter(replicas.iter().flat_map(Replica::mounted)) {
+            queries.push(Query::volumes_named(name));
+            if policy.follows_nested(name) {
+                let parents = Path::new(name).ancestors().skip(1).filter_map(Path::to_str);
+                queries.extend(parents.map(Query::volumes_named));
+                queries.push(Query::volumes_below(&format!("{name}/")));
+            }
+        }
+        for query in queries {
             view.each_record(query, |stored| homes.observe_volume(None, Some(stored)))?;
         }
         if let Some(pin) = view.get_record::<VolumePin>(&service.spec().annotations().name)? {

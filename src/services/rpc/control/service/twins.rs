@@ -14,7 +14,7 @@ use crate::api::naming::describe_volumes;
 use crate::api::types::{Annotations, Node, Service, ServiceSpec, Task};
 use crate::api::{constraint, pair, task};
 use crate::services::model::remedy::{Remedy, SEPARATE_FILES};
-use crate::services::model::volumes::class::{Affinity, DataUse, Place, image_name};
+use crate::services::model::volumes::class::{Affinity, DataUse, image_name};
 use crate::services::model::volumes::loader::ByVolume;
 use crate::services::model::volumes::spec::{Policy, Replica};
 use crate::services::model::volumes::stored;
@@ -48,15 +48,6 @@ impl<'a> Writer<'a> {
         }))
     }
 
-    /// Returns the identity of the database's files on a node, unless a plugin limits their users.
-    fn local_files(&self) -> Option<&String> {
-        let database = self.replica.database(&self.policy)?;
-        database
-            .files
-            .as_ref()
-            .filter(|_| database.place != Place::Managed)
-    }
-
     /// Returns the data that a twin would also write to. That is empty if the label allows twins.
     fn guarded(&self) -> BTreeSet<&String> {
         let local = self.replica.local_writable(&self.policy);
@@ -76,10 +67,11 @@ pub(crate) fn check_new(
     let Some(new) = Writer::of(tx, service)? else {
         return Ok(());
     };
+    let local_files = new.replica.local_files(&new.policy);
     let shared_files = new.replica.shared_files(&new.policy);
     let mut guarded = new.guarded();
     guarded.retain(|_| new.replica.is_stateful(&new.policy));
-    let keys = [new.local_files(), shared_files, guarded.first().copied()];
+    let keys = [local_files, shared_files, guarded.first().copied()];
     if keys == [None; 3] {
         return Ok(());
     }
@@ -95,7 +87,8 @@ pub(crate) fn check_new(
         };
         let is_on_share =
             shared_files.is_some() && shared_files == old.replica.shared_files(&old.policy);
-        let is_database = is_on_share || (keys[0].is_some() && keys[0] == old.local_files());
+        let is_database = is_on_share
+            || (local_files.is_some() && local_files == old.replica.local_files(&old.policy));
         let is_twin = !guarded.is_empty() && guarded == old.guarded() && is_same(service, &other);
         if !(is_database || is_twin) || !is_visible(other.spec().annotations()) {
             continue;
@@ -134,17 +127,11 @@ pub(super) fn check_named(service: &Service) -> ControlResult<()> {
     let Some(target) = DataUse::of(service.spec()).anonymous_database() else {
         return Ok(());
     };
-    let target = target.to_owned();
-    let label = if task::is_global(service) {
-        "none"
-    } else {
-        "prefer"
-    };
     Err(ControlError::precondition(format!(
         "cannot deploy service {}: its database is in a volume without a name, which each deploy \
-         replaces with an empty one; {}; if the data may be lost, add the label {AFFINITY_LABEL}={label}",
+         replaces with an empty one; {}",
         service.spec().annotations().name,
-        Remedy::NameVolume { target }
+        Remedy::name_volume(service, target)
     )))
 }
 

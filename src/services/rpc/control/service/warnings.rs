@@ -238,7 +238,7 @@ fn collect(
     // Risks to data go first, since the number of warnings is limited.
     let policy = stored::policy(view, service)?;
     let mut texts = Vec::new();
-    texts.extend(writers::describe_replicas(view, service, old)?);
+    texts.extend(writers::describe_replicas(view, service, &policy, old)?);
     let old = old.map(Service::spec);
 
     // Warn of labels that have no effect.

@@ -11,19 +11,21 @@ use crate::api::naming::{describe_volumes, is_directory};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{Node, Service};
 use crate::api::{pair, task};
-use crate::services::model::volumes::class::{Affinity, DataUse, Place};
+use crate::services::model::volumes::class::{Affinity, DataUse};
+use crate::services::model::volumes::spec::{Policy, Replica};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Warns if a write makes several replicas share data, as when a database is scaled to 2.
 pub(super) fn describe_replicas(
     view: &ReadTx,
     service: &Service,
+    policy: &Policy,
     old: Option<&Service>,
 ) -> Result<Option<String>, StoreError> {
     let name = &service.spec().annotations().name;
     let replicas = task::replicas(service);
     let was_single = old.is_some_and(|old| task::replicas(old) == 1);
-    let mut shared = common_data(service);
+    let mut shared = common_data(service, policy);
     if shared.is_empty() {
         return Ok(None);
     }
@@ -46,7 +48,7 @@ pub(super) fn describe_replicas(
         if let Some(old) = old
             && crowded_nodes(old, &nodes).is_some()
         {
-            shared = &shared - &common_data(old);
+            shared = &shared - &common_data(old, policy);
         }
         return Ok(shared.first().map(|data| {
             let data = describe_volumes(&[data]);
@@ -71,23 +73,22 @@ pub(super) fn describe_replicas(
 }
 
 /// Returns the data on a node's own disk that any two replicas on that node would both write to.
-fn common_data(service: &Service) -> BTreeSet<&str> {
+fn common_data(service: &Service, policy: &Policy) -> BTreeSet<String> {
     let spec = service.spec();
     let mut ports = spec.endpoint().ports.iter();
     let has_host_port =
         ports.any(|port| port.publish_mode() == PublishMode::Host && port.published_port != 0);
     let is_one_per_node = has_host_port || spec.task().placement().max_replicas == 1;
 
-    let data = DataUse::of(spec);
     if task::replicas(service) < 2 || is_one_per_node || Affinity::is_waived(spec) {
         return BTreeSet::new();
     }
 
-    // A template such as `data-{{.Task.Slot}}` exists to keep writers apart.
-    let local = data.written().filter(|it| it.place == Place::Local);
+    let replica = Replica::of_service(service, 1).unwrap_or_default();
+    let local = replica.local_writable(policy);
     local
-        .map(|it| it.source.text())
-        .filter(|name| !name.contains("{{"))
+        .filter(|name| !replica.per_slot.contains(name))
+        .cloned()
         .collect()
 }
 
