@@ -91,6 +91,45 @@ fn plan_of_a_revert_passes_without_the_setting_that_the_revert_adds() {
     assert_contains(&refusal, "Blocker: swarmd does not allow Engine managers");
 }
 
+/// The request to join of a run that was killed can arrive just after the next run has seen an idle
+/// `swarmd`.
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn join_of_a_killed_run_is_not_taken_for_another_program_on_the_port() {
+    if !engine_available() {
+        return;
+    }
+    let lan = Lan::new();
+    let mut manager = Machine::prepare(&lan, Setup::Pair);
+    let flag = "--allow-engine-managers".to_owned();
+    manager.swarmd().flags.push(flag);
+    manager.start_pair();
+
+    // Make the host look like one that the package has paired. The test has its own `/run`.
+    let api_socket = pair::api_socket(manager.swarmd());
+    manager.sh(&format!(
+        "docker -H $ENGINE swarm init --advertise-addr 192.0.2.1
+         mkdir -p /run/systemd/system /run/bin; touch /run/hold
+         echo '#!/bin/sh' >/run/bin/swarmd-pair; chmod +x /run/bin/swarmd-pair
+         ln -s {} /run/docker-engine.sock; ln -s {} /run/swarmd-docker.sock",
+        manager.engine.socket().display(),
+        api_socket.display()
+    ));
+
+    let output = manager.sh(&format!(
+        "PATH=/run/bin:$PATH SWARM_TEST_HOLD_AT=migrate::before_port_check:/run/hold \
+             swarmctl migrate --engine-control-socket {} >/run/output 2>&1 &
+         until [ -e /run/hold.reached ]; do kill -0 $! || {{ cat /run/output; exit 1; }}; sleep 0.1; done
+         docker {} --listen-addr 0.0.0.0:2378 || true
+         ss -ltn | grep -q :2378; rm /run/hold
+         wait; cat /run/output",
+        manager.engine.control_socket().display(),
+        join_arguments(&manager, "manager")
+    ));
+    assert!(!output.contains("cannot listen"), "{output}");
+    assert_contains(&output, "Continue?");
+}
+
 /// Java's keytool saves a key without its public part. Each change of a role needs a certificate.
 #[test]
 fn root_key_from_keytool_signs_and_a_revert_keeps_the_scheduled_backups() {

@@ -4,6 +4,9 @@
 
 mod cluster;
 mod context;
+#[cfg(feature = "failpoints")]
+#[path = "../swarmd/crash.rs"]
+mod crash;
 mod data;
 mod doctor;
 mod errors;
@@ -157,6 +160,8 @@ enum Command {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     swarm_manager::spawn::disable_core_dumps();
+    #[cfg(feature = "failpoints")]
+    crash::arm_failpoints();
     let cli = parse().unwrap_or_else(|error| error.exit());
     match run(cli).await {
         Ok(()) => ExitCode::SUCCESS,

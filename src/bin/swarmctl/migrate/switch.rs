@@ -237,6 +237,8 @@ impl Switch<'_> {
         if plan.actions.contains(&Action::Join) && is_idle(&observation.host.swarmd) {
             let port = inventory.swarmd_port(&observation.cluster);
             let listen = addresses(observation, port).await?.listen;
+            fail::fail_point!("migrate::before_port_check");
+
             // `swarmd` itself has the port if an interrupted run's request to join has just arrived.
             if let Some(error) = TcpListener::bind(listen).err()
                 && is_idle(&self.host.membership().await.ok())
