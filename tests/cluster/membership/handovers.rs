@@ -1,8 +1,8 @@
 //! An orderly change of leader fails no request to a manager that keeps running.
 
-use crate::harness::members::{id_of, leader_of, start_joiner, status, wait_converged};
+use crate::harness::members::{id_of, leader_of, start_joiner, wait_converged};
+use crate::harness::stdout;
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{TIMEOUT, stdout, wait_for};
 
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
@@ -18,12 +18,9 @@ fn follower_relays_the_reply_of_a_leader_that_has_demoted_itself() {
 
     let (socket, id) = (nodes[1].socket(), id_of(&nodes[0]));
     let demotion = std::thread::spawn(move || swarmctl(&socket, &["node", "demote", &id]));
-    wait_for("the next leader has removed the first", TIMEOUT, || {
-        let status = status(&nodes[1]);
-        let is_removed = status["members"].as_array().map(Vec::len) == Some(2);
-        is_removed.then_some(()).ok_or(status.to_string())
-    });
 
+    // The reply leaves only once another manager leads.
+    leader_of(&nodes[1..]);
     nodes[0].release();
     stdout(demotion.join().unwrap()).unwrap();
 }
