@@ -93,7 +93,7 @@ impl Managers {
             weight: MANAGER_WEIGHT,
         }]);
         let (group, allocator) = (FakeGroup::new(1), Allocator::default());
-        let options = ControlOptions::default();
+        let options = control_options();
         let control = ControlService::new(store.store(), security.clone(), group.clone(), options);
         let mut managers = Managers {
             control: control.with_allocator(allocator.clone()),
@@ -186,7 +186,7 @@ impl Managers {
         self.model.lock().judge_commits();
 
         let (security, group) = (self.security.clone(), self.group.clone());
-        let control = ControlService::new(store.store(), security, group, Default::default());
+        let control = ControlService::new(store.store(), security, group, control_options());
         self.control = control.with_allocator(self.allocator.clone());
         self.store = Arc::new(store);
         self.dispatcher
@@ -310,6 +310,13 @@ impl Managers {
     }
 }
 
+fn control_options() -> ControlOptions {
+    ControlOptions {
+        share_probe: super::files::select_shared,
+        ..Default::default()
+    }
+}
+
 fn new_dispatcher(peers: &watch::Sender<Vec<WeightedPeer>>, cold_start: ColdStart) -> Dispatcher {
     let settings = Settings {
         orphan_tasks_after: ORPHAN_TASKS_AFTER,
@@ -343,6 +350,7 @@ async fn survey_periodically(model: SharedModel, allocator: Allocator) {
             disks,
             oracle,
             trace,
+            ..
         } = &mut *model.lock();
         let is_faulty = |call: Call| disks.faults.get(&call).is_some_and(|it| *it != Fault::None);
         oracle.facts.is_detach_faulty = is_faulty(Call::Connect) || is_faulty(Call::Detach);

@@ -4,7 +4,8 @@
 //! model hosts ([`host`], [`agent`]). The hosts hold the truth: containers that run on while they
 //! are cut off and that stop slowly, volumes with rows, ports and images. The [`oracle`] judges
 //! every start of a container and every commit, and [`recovery`] judges the end state. Cluster
-//! volumes have a model disk service ([`disks`]) and node side ([`mounts`]).
+//! volumes have a model disk service ([`disks`]) and node side ([`mounts`]). The [`programs`] of a
+//! [`stack_file`] keep [`files`] in directories, behind links and on shares.
 //!
 //! Every run is a [`script`]. [`random`] derives one from a seed, and shrinks it if it fails.
 //! [`compare`] runs the same hosts against Docker's manager, to find rules that are wrong.
@@ -30,6 +31,7 @@ mod costs;
 mod disks;
 mod doctor;
 mod drains;
+mod files;
 mod host;
 mod managers;
 mod mounts;
@@ -37,11 +39,13 @@ mod notifications;
 mod operator;
 mod oracle;
 mod plans;
+mod programs;
 mod random;
 mod recovery;
 mod rollouts;
 mod script;
 mod stack;
+mod stack_file;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +63,8 @@ use crate::runtime::sleep_until;
 use crate::storage::testutil::TestStore;
 use agent::{Agent, Route};
 use disks::Disks;
-use host::{Container, Host, Power, Process};
+use files::Files;
+use host::{Container, Host, Phase, Power, Process};
 use managers::Managers;
 use oracle::Oracle;
 
@@ -73,6 +78,10 @@ enum Rule {
     StartsWithData,
     /// A replicated job sees the data of the service whose volume it mounts.
     JobSeesData,
+    /// No process misses files that it would find on another host, unless an operator has said so.
+    FindsItsFiles,
+    /// No database server starts in the directory of another, unless an operator has said so.
+    OneServer,
     /// The slots that ran last are those that return.
     SlotsReturn,
     /// A task starts beside its predecessor only if its spec asks for that.
@@ -295,6 +304,7 @@ fn start_host(host: Host, site: SharedSite, route: Route, tasks: &mut JoinSet<()
 struct Model {
     hosts: Hosts,
     disks: Disks,
+    files: Files,
     oracle: Oracle,
     trace: Trace,
 }
@@ -324,14 +334,22 @@ impl Site for Model {
         let Model {
             hosts,
             disks,
+            files,
             oracle,
             trace,
         } = self;
         oracle.observe_hosts(hosts);
         oracle.judge_assignments(&hosts[id], trace);
         while let Some(started) = hosts.get_mut(id)?.step(trace) {
+            files.create_volumes(&started);
+            oracle.judge_files(&started, hosts, files, trace);
             oracle.judge_start(&started, hosts, trace);
             disks::judge_start(&started, disks, hosts, trace);
+        }
+        for container in &hosts[id].containers {
+            if container.phase == Phase::Prepared {
+                files.create_volumes(&container.task);
+            }
         }
         hosts[id].next_due()
     }
@@ -342,6 +360,7 @@ struct Simulation {
     model: SharedModel,
     managers: Managers,
     archive: backups::Archive,
+    stack_file: stack_file::StackFile,
     /// The Engines and agents, which end only by panicking.
     host_tasks: JoinSet<()>,
 }
@@ -353,6 +372,7 @@ impl Simulation {
         let model = Arc::new(Mutex::new(Model {
             hosts: Hosts::new(),
             disks: Disks::default(),
+            files: Files::default(),
             oracle: Oracle::new(&store),
             trace: Trace::new(),
         }));
@@ -360,6 +380,7 @@ impl Simulation {
             managers: Managers::start(store, model.clone()).await,
             model,
             archive: Default::default(),
+            stack_file: Default::default(),
             host_tasks: JoinSet::new(),
         }
     }

@@ -292,6 +292,8 @@ const STACK_EVENTS: &[&str] = &[
 
 /// The templates from which a seed draws.
 struct Theme {
+    /// The command that takes a service's name and template.
+    command: &'static str,
     prelude: &'static str,
     services: &'static [(&'static str, &'static str)],
     /// The number of those services that a seed deploys.
@@ -301,6 +303,7 @@ struct Theme {
 }
 
 const GENERAL: Theme = Theme {
+    command: "deploy",
     prelude: "",
     services: SERVICES,
     service_count: 1..=3,
@@ -309,6 +312,7 @@ const GENERAL: Theme = Theme {
 };
 
 const CLUSTER_VOLUMES: Theme = Theme {
+    command: "deploy",
     prelude: DISKS,
     services: DISK_SERVICES,
     service_count: 1..=3,
@@ -317,6 +321,7 @@ const CLUSTER_VOLUMES: Theme = Theme {
 };
 
 const SPECS: Theme = Theme {
+    command: "deploy",
     prelude: SMALL_CLUSTER,
     services: SPEC_SERVICES,
     service_count: 1..=3,
@@ -325,6 +330,7 @@ const SPECS: Theme = Theme {
 };
 
 const STACK: Theme = Theme {
+    command: "deploy",
     prelude: "network front",
     services: STACK_SERVICES,
     service_count: 3..=5,
@@ -335,6 +341,7 @@ const STACK: Theme = Theme {
 /// Services with a disruption budget. An update rightly waits for a drained member, so all nodes are
 /// activated at the end.
 const BUDGETS: Theme = Theme {
+    command: "deploy",
     prelude: "",
     services: &[
         ("etcd", "max-unavailable=1 replicas=3 volume=member@"),
@@ -365,6 +372,7 @@ const BUDGETS: Theme = Theme {
 
 /// A stack that is mostly start-first, on hosts with little room to spare.
 const TURNS: Theme = Theme {
+    command: "deploy",
     prelude: "resize n1 {2|3|4}; resize n2 {1|2}; resize n3 1; resize n4 1; wait 2s",
     services: &[
         ("api", "stack=app cpus=1 order=start-first"),
@@ -398,6 +406,7 @@ const TURNS: Theme = Theme {
 
 /// Data in host directories, databases that ask for start-first, and constraints on roles.
 const HOST_DATA: Theme = Theme {
+    command: "deploy",
     prelude: "role n1 manager",
     services: &[
         ("db", "bind=var/lib/postgresql order=start-first"),
@@ -431,8 +440,69 @@ const HOST_DATA: Theme = Theme {
     ending: "check",
 };
 
+/// A stack file that is edited as people do, and judged by the files on the hosts.
+const STACK_FILES: Theme = Theme {
+    command: "file add",
+    prelude: "",
+    services: &[
+        (
+            "db",
+            "program=postgres in={volume|external|srv|etc|nfs|share} {||spelling=subpath}; file up",
+        ),
+        (
+            "cache",
+            "program=redis in={volume|volume|srv|etc|share|anonymous} {|||affinity=prefer}; file up",
+        ),
+        (
+            "queue",
+            "program=rabbitmq in={volume|srv} replicas={1|2|3} {||hostname=queue@|data=queue@}; file up",
+        ),
+        (
+            "site",
+            "program={site|panel} in={volume|external|srv|etc|nfs} {||affinity=require}; file up",
+        ),
+        (
+            "wiki",
+            "program=site in=srv reads=proxy; file add proxy affinity=prefer; file up",
+        ),
+        (
+            "shop",
+            "program={postgres|site} in={volume|srv|srv}; \
+                file add backup mode=1/1 every=30 reads=shop {|spelling=parent}; file up",
+        ),
+    ],
+    service_count: 1..=2,
+    events: &[
+        "file edit $service {env=a|env=b|option=verbose|version=0|version=1|version=2}; file up",
+        "file edit $service name=$service{|2|3} {||version=2|option=quiet|spelling=parent}; file up prune",
+        "file edit $service name=$service{2|3} {|version=2|option=quiet|env=c|spelling=slash}; file up then file up prune",
+        "file down; {|wait 3s|wait 25s}; file rename {app|blog}; file up",
+        "file rename staging; file up then {|remove-stack app|file down; file rename app}; file up",
+        "file edit $service data=$service{|2|3}; {|file copy $service|file copy $service}; file up",
+        "file edit $service spelling={plain|slash|parent|subpath|link}; {|file copy $service}; file up",
+        "file edit $service in={volume|external|srv|etc|nfs|share|anonymous}; {|file copy $service}; file up",
+        "file edit $service server={nfs1|nfs2}; file copy $service; file up",
+        "file edit $service replicas={0|2|3}; file up then file edit $service replicas=1; file up",
+        "file edit $service affinity={require|prefer|prefer|none|unset} {|order=start-first}; file up",
+        "file edit $service order=start-first env={d|e}; file up; wait {5ms|1s|3s}; {|fail-over 1s|interrupt 1}",
+        "file edit $service on=$node; file up then file edit $service on=any; file up",
+        "file down then file up",
+        "{force|crash|rollback} app_$service",
+        "{drain|force-drain|start-first-drain|docker-drain|pause} $node then activate $node",
+        "drain $others; wait 25s then activate $others; rebalance",
+        "unplug $node; wait {3s|25s|40s|150s}; {||drain $node|force app_$service} then plug-in $node; activate $node",
+        "unplug $others; wait 40s then plug-in $others",
+        "{power-off|shut-down} $node; wait {3s|25s} then boot $node",
+        "destroy $node; wait 25s; {|remove-node $node}; join $new then {|replace-node $node $new}",
+        "fail-over {0s|2s|40s}",
+    ],
+    ending: "plug-in $node $others; boot $node $others; wait 25s; \
+        file edit $service env=last; file up; wait 45s",
+};
+
 /// The last backup is taken at any moment, also in the middle of a deploy.
 const BACKUPS: Theme = Theme {
+    command: "deploy",
     prelude: "backup create",
     services: SERVICES,
     service_count: 1..=3,
@@ -460,6 +530,7 @@ const BACKUPS: Theme = Theme {
 /// The leader's clock is stepped both ways, mostly after a pause, so that all rules stay in force.
 /// The steps are longer than a run, so the clock never catches up with a stored time.
 const CLOCKS: Theme = Theme {
+    command: "deploy",
     prelude: "clock {|ahead=4h|ahead=4h|behind=4h}",
     services: &[
         ("db", "volume=data {|affinity=require}"),
@@ -532,7 +603,8 @@ impl Generator {
             } else {
                 format!("{ROLLOUT_SETTINGS} {LIMITS}")
             };
-            let deploy = self.expand(&format!("deploy {name} {SETTINGS} {rollout} {template}"));
+            let command = theme.command;
+            let deploy = self.expand(&format!("{command} {name} {SETTINGS} {rollout} {template}"));
             self.add(&deploy);
             self.add(PAUSE);
             self.services.push((name, deploy));
@@ -770,6 +842,12 @@ mod counted {
     fn rules_hold_for_host_data() {
         let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 2));
         run_seeds(&HOST_DATA, seeds);
+    }
+
+    #[test]
+    fn rules_hold_for_stack_files() {
+        let seeds = selected_seeds().unwrap_or(0..seed_count(40, SOAK_SEEDS));
+        run_seeds(&STACK_FILES, seeds);
     }
 
     #[test]

@@ -48,6 +48,7 @@
 //! | `take-port NODE PORT`, `resize NODE CPUS` | takes a port or processors from tasks |
 //! | `plugins NODE [LIMIT]`, `no-plugins NODE` | enables its CSI plugins, or disables them |
 //! | `volume ...` | acts on cluster volumes; see [`volumes`] |
+//! | `file ...` | edits and deploys a stack file; see [`stack_file`] |
 //! | `plan ...` | plans an action, does it, and prints the plan; see [`plans`] |
 //! | `backup ...` | takes or restores a backup; see [`backups`] |
 //! | `clock [ahead=TIME] [behind=TIME]` | makes the leader's clock wrong, or else right |
@@ -77,7 +78,7 @@ use super::operator::{Operator, container_mut};
 use super::oracle::{AFFINITY, is_wanted};
 use super::{
     Rule, Simulation, Violation, backups, clock, doctor, drains, live_containers, plans,
-    process_of, recovery, rollouts, volumes,
+    process_of, recovery, rollouts, stack_file, volumes,
 };
 use crate::api::admin::{DrainNodeRequest, RestoreHistoryRequest};
 use crate::api::labels::{DRAIN_DEADLINE_LABEL, PREFIX, SCHEDULE_LABEL};
@@ -243,6 +244,7 @@ async fn run_command(
             return Ok(recovery::check(sim).await);
         }
         "backup" => return backups::run_command(sim, args).await,
+        "file" => return stack_file::run_command(sim, args).await,
         "plan" => return plans::run_command(sim, args).await,
         "volume" => return volumes::run_command(sim, args).await,
 

@@ -14,6 +14,7 @@ mod data;
 mod drains;
 mod facts;
 mod fallbacks;
+mod files;
 mod jobs;
 mod networks;
 mod nodes;
@@ -30,6 +31,7 @@ mod updates;
 
 use tokio::time::Instant;
 
+use super::files::Files;
 use super::host::Host;
 use super::{Hosts, Trace};
 use crate::api::types::node_status::State;
@@ -68,6 +70,7 @@ pub(super) struct Oracle {
     data: Data,
     drains: Drains,
     order: Order,
+    orders: files::Orders,
     replacements: Replacements,
     restarts: Restarts,
     updates: Updates,
@@ -86,6 +89,7 @@ impl Oracle {
             data: Data::default(),
             drains: Drains::default(),
             order: Order::default(),
+            orders: files::Orders::default(),
             replacements: Replacements::default(),
             restarts: Restarts::default(),
             updates: Updates::default(),
@@ -101,6 +105,7 @@ impl Oracle {
                 continue;
             }
 
+            self.orders.observe_nodes(&self.facts);
             self.rollouts.judge(&batch, &self.facts, trace);
             self.revisions.judge(&batch, &self.facts, hosts, trace);
             self.order.judge(&batch, &self.facts, hosts, trace);
@@ -238,6 +243,30 @@ impl Oracle {
         self.restarts.judge_start(task, &self.facts, trace);
     }
 
+    /// Judges the files that a process has found at its start, and then lets it append a row.
+    pub(super) fn judge_files(
+        &self,
+        task: &Task,
+        hosts: &Hosts,
+        files: &mut Files,
+        trace: &mut Trace,
+    ) {
+        // A restored cluster does not know the writers of the newest rows.
+        if self.restored.is_some() {
+            return;
+        }
+        let start = files::Start {
+            task,
+            facts: &self.facts,
+            orders: &self.orders,
+            hosts,
+            files,
+        };
+        if let Some(row) = start.judge(trace) {
+            files.append(row);
+        }
+    }
+
     /// Notes that containers may have ended.
     pub(super) fn observe_hosts(&mut self, hosts: &mut Hosts) {
         if self.restored.is_none() {
@@ -252,6 +281,7 @@ impl Oracle {
 
     /// Notes that an operator has given up data.
     pub(super) fn consent(&mut self, consent: Consent) {
+        self.orders.observe_consent(&consent, &self.facts);
         self.data.consent(self.facts.now, consent);
     }
 }
