@@ -28,6 +28,12 @@ pub(super) fn select_shared(mut paths: Vec<String>) -> Vec<String> {
     paths
 }
 
+/// Returns true if a mount has a name, and leads to the host's own disk.
+pub(super) fn is_local(mount: &Mount) -> bool {
+    let root = mount_root(mount, &options(mount), &Task::default(), "");
+    matches!(root.disk, Disk::Host(_))
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Disk {
     /// By node ID.

@@ -31,9 +31,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::Trace;
 use super::clock::host_time;
 use super::mounts::Mounts;
+use super::programs::holds_database;
+use super::{Trace, files};
 use crate::api::time;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
@@ -118,6 +119,10 @@ pub(super) struct VolumeMount {
     pub is_directory: bool,
     pub is_writable: bool,
     pub is_per_slot: bool,
+    /// False for a share, and for a volume without a name.
+    pub is_local: bool,
+    /// Whether a database server keeps its files there.
+    pub is_database: bool,
 }
 
 pub(super) fn volume_mounts(spec: &TaskSpec, slot: u64) -> Vec<VolumeMount> {
@@ -130,6 +135,8 @@ pub(super) fn volume_mounts(spec: &TaskSpec, slot: u64) -> Vec<VolumeMount> {
             is_directory: mount.r#type() == mount::Type::Bind,
             is_writable: !mount.readonly,
             is_per_slot: mount.source.contains(SLOT_TEMPLATE),
+            is_local: files::is_local(mount),
+            is_database: holds_database(spec.container(), mount),
         })
         .collect()
 }

@@ -6,7 +6,19 @@
 use std::path::{Path, PathBuf};
 
 use super::host::SLOT_TEMPLATE;
-use crate::api::types::ContainerSpec;
+use crate::api::types::{ContainerSpec, Mount};
+
+/// Returns true if a mount holds the files of a server. Any image with a mount at PostgreSQL's
+/// directory is taken to be built from PostgreSQL's.
+pub(super) fn holds_database(container: &ContainerSpec, mount: &Mount) -> bool {
+    let holds_files = match Program::of(container) {
+        Some(program) => {
+            program.is_server() && program.directory(container, 1).starts_with(&mount.target)
+        }
+        None => mount.target.starts_with("/var/lib/postgresql"),
+    };
+    holds_files && !mount.readonly
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {

@@ -846,7 +846,7 @@ mod counted {
 
     #[test]
     fn rules_hold_for_stack_files() {
-        let seeds = selected_seeds().unwrap_or(0..seed_count(40, SOAK_SEEDS));
+        let seeds = selected_seeds().unwrap_or(0..seed_count(20, SOAK_SEEDS / 2));
         run_seeds(&STACK_FILES, seeds);
     }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::host::{Host, Phase, named_volumes, service_name, task_name, volume_mounts};
+use super::super::host::{Host, Phase, service_name, task_name, volume_mounts};
 use super::super::{Hosts, Rule, Trace, live_containers};
 use super::facts::{Facts, is_wanted, share_slot};
 use crate::api::admin::{RestorePhase, StoredRestore};
@@ -55,8 +55,8 @@ impl Restored {
             }
         }
 
-        // Find the volumes that were in use on the replaced host, and that the new host lacks.
-        // A restore does not check host directories.
+        // Find the volumes and directories that were in use on the replaced host, and that the new
+        // host lacks.
         for task in facts.tasks.values() {
             restored.backed_up.insert(task.id.clone());
             if new_host == Some(task.node_id.as_str())
@@ -64,7 +64,7 @@ impl Restored {
                 && task.status().state == RUNNING
                 && facts.services.values().any(|it| it.id == task.service_id)
             {
-                for mount in named_volumes(task) {
+                for mount in volume_mounts(task.spec(), task.slot) {
                     if mount.is_writable && !hosts[&task.node_id].volumes.contains_key(&mount.name)
                     {
                         restored.lost.push((mount.name, Arc::clone(task)));

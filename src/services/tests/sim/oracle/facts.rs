@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::super::Trace;
-use super::super::host::{VolumeMount, service_name, task_name, written_env};
+use super::super::host::{VolumeMount, service_name, task_name, volume_mounts, written_env};
 use crate::api::admin::DrainNodeRequest;
 use crate::api::labels::{self, DRAIN_DEADLINE_LABEL};
 use crate::api::release::owner_id;
@@ -58,27 +58,30 @@ impl Revision {
         matches!(self.affinity(), None | Some("require"))
     }
 
-    /// Returns true if `mount` makes a task of this service stateful. Without a label, a sole
-    /// replica and a replica with a volume per slot are taken for databases. Several replicas with
-    /// one volume name are taken to be interchangeable.
+    /// Returns true if `mount` makes a task of this service stateful. Without a label, that holds
+    /// for a sole replica, a replica with a volume per slot, and a database. Several replicas of any
+    /// other program with one volume name are taken to be interchangeable.
     pub(super) fn is_state(&self, mount: &VolumeMount) -> bool {
         let Some(replicas) = replicas(&self.service) else {
             return false;
         };
         mount.is_writable
+            && mount.is_local
             && match self.affinity() {
-                None => replicas <= 1 || mount.is_per_slot,
+                None => replicas <= 1 || mount.is_per_slot || mount.is_database,
                 Some(label) => label != "none",
             }
     }
 
     /// Returns true if the service's old task must stop before a new one starts on its data. That
-    /// holds for the label `require`, and for PostgreSQL unless another label says otherwise.
+    /// holds for the label `require`, and for a database without the label `none`.
     pub(super) fn has_one_writer(&self) -> bool {
-        let mut mounts = self.service.spec().task().container().mounts.iter();
-        let is_database = mounts.any(|mount| mount.target.starts_with("/var/lib/postgresql"))
-            && replicas(&self.service) <= Some(1);
-        self.affinity().map_or(is_database, |it| it == "require")
+        let mounts = volume_mounts(self.service.spec().task(), 1);
+        match self.affinity() {
+            Some("require") => true,
+            Some("none") => false,
+            _ => mounts.iter().any(|mount| mount.is_database),
+        }
     }
 
     pub(super) fn names_host(&self) -> bool {

@@ -340,8 +340,8 @@ fn has_other_node(task: &Task, facts: &Facts) -> bool {
 }
 
 /// Checks that a host, which mounts volumes as it prepares a task, takes none from a replica that
-/// still serves on another host. Any of them may be a disk that moves between hosts. A host
-/// directory is mounted only when the container starts.
+/// still serves on another host. Any of them but a share may be a disk that moves between hosts. A
+/// host directory is mounted only when the container starts.
 pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
     let preparing = host
         .containers
@@ -351,7 +351,7 @@ pub(super) fn judge_mounts(host: &Host, facts: &Facts, trace: &mut Trace) {
         .filter_map(|it| facts.tasks.get(&it.task.id))
         .filter(|it| is_wanted(it))
     {
-        for mount in named_volumes(new) {
+        for mount in named_volumes(new).filter(|it| it.is_local) {
             // Start-first, or several replicas with one volume, already mount it on several hosts.
             let is_exclusive = |it: &Revision| {
                 !it.has_start_first() && (mount.is_per_slot || replicas(&it.service) == Some(1))
