@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::host::{BAD_IMAGES, task_name};
+use super::super::host::{BAD_IMAGES, VolumeMount, task_name, volume_mounts};
 use super::super::operator::container_mut;
 use super::super::{Hosts, Rule, Trace, process_of};
 use super::facts::{
@@ -118,7 +118,7 @@ impl Revisions {
         let has_served = |it: &Task| {
             is_current(it, old)
                 && (is_serving(it)
-                    || (writes_to_mount(it)
+                    || (may_write(it)
                         && matches!(
                             it.status().state(),
                             TaskState::Starting | TaskState::Running
@@ -359,4 +359,12 @@ fn revision(service: &Service) -> RevisionKey {
 
 fn name(service: &Service) -> &str {
     &service.spec().annotations().name
+}
+
+/// Returns true if a task can write files that outlive it. An Engine ignores `readonly` on a cluster
+/// volume.
+fn may_write(task: &Task) -> bool {
+    let mounts = volume_mounts(task.spec(), task.slot);
+    let is_kept = |it: &VolumeMount| it.is_writable && !it.name.is_empty();
+    mounts.iter().any(is_kept) || !task.volumes.is_empty()
 }
