@@ -20,7 +20,6 @@ use crate::api::task::is_job;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, ServiceSpec, Task, TaskState};
 use crate::services::model::facts::{TaskFacts, reason_of};
-use crate::services::model::volumes::class::writes_to_mount;
 use crate::services::testutil::{is_held, is_stopped};
 use crate::storage::{Action, AnyObject, EventBatch};
 
