@@ -310,7 +310,7 @@ impl NetworkFlags {
 #[command(next_help_heading = "Backups")]
 pub struct BackupFlags {
     /// Backup directory, outside the state directory and preferably on another disk (default:
-    /// /var/backups/swarmd if the state directory is /var/lib/swarmd)
+    /// /var/backups/swarmd, unless you start swarmd by hand with another --state-dir)
     #[arg(long)]
     pub backup_dir: Option<PathBuf>,
     /// Interval between backups; 0s disables the schedule

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory as _};
 use toml::de::{DeTable, DeValue};
 
 use crate::args::Cli;
@@ -18,6 +18,8 @@ use swarm_manager::storage::dir::remedy::PACKAGED_DIR;
 use swarm_manager::storage::external::text;
 
 const DEFAULT_PATH: &str = "/etc/swarmd/swarmd.toml";
+/// A variable that the package's unit always sets, if only to nothing.
+const UNIT_VARIABLE: &str = "SWARMD_PAIRING";
 const COMMAND_LINE_ONLY: [&str; 6] = [
     "check-config",
     "config",
@@ -36,7 +38,23 @@ struct Setting {
 
 /// Appends to `args` the file's settings that neither a flag nor an environment variable overrides.
 /// `leave` takes only `state-dir` from the file, and other subcommands take nothing.
-pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+pub fn extend_args(args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+    let launcher = match std::env::var_os(UNIT_VARIABLE) {
+        Some(_) => Launcher::Unit,
+        None => Launcher::Other,
+    };
+    extend_args_for(launcher, args)
+}
+
+/// The origin of the command line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Launcher {
+    /// The package's systemd unit, perhaps with a drop-in.
+    Unit,
+    Other,
+}
+
+fn extend_args_for(launcher: Launcher, mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     // This first parse only finds out which flags were given. It ignores errors, because a flag may
     // require a setting from the file. The caller parses the extended arguments strictly.
     let Ok(matches) = Cli::command()
@@ -64,22 +82,26 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
         }
     }
 
-    if !is_leave && takes_default_backup_dir(&args) {
+    // The default is not in the package's file, because an upgrade keeps the file that a host has.
+    if !is_leave && is_host_manager(launcher, flags) && lacks_backup_dir(&args) {
         args.push(format!("--backup-dir={PACKAGED_BACKUP_DIR}").into());
     }
     Ok(args)
 }
 
-/// Returns true for the manager of a packaged host, unless it was given a backup directory. The
-/// default is not in the package's file, because an upgrade keeps the file that a host has.
-fn takes_default_backup_dir(args: &[OsString]) -> bool {
+/// Returns whether this is the host's own manager, wherever its state is. `flags` are those of the
+/// command line. A manager that is started by hand with `--state-dir` may be one of several, or run
+/// without root, and must not leave its keys in the host's backup directory.
+fn is_host_manager(launcher: Launcher, flags: &ArgMatches) -> bool {
+    let state_dir = flags.get_one::<PathBuf>("state_dir");
+    launcher == Launcher::Unit || state_dir.is_none_or(|dir| dir == Path::new(PACKAGED_DIR))
+}
+
+fn lacks_backup_dir(args: &[OsString]) -> bool {
     let matches = Cli::command()
         .ignore_errors(true)
         .try_get_matches_from(args);
-    matches.is_ok_and(|flags| {
-        let path = |id| flags.get_one::<PathBuf>(id).map(PathBuf::as_path);
-        path("backup_dir").is_none() && path("state_dir") == Some(Path::new(PACKAGED_DIR))
-    })
+    matches.is_ok_and(|flags| flags.get_one::<PathBuf>("backup_dir").is_none())
 }
 
 /// Reads and validates a file. Only the default file may be missing.
@@ -187,6 +209,10 @@ mod tests {
     use crate::reference::{self, page};
 
     fn parse(flags: &str, text: impl AsRef<[u8]>) -> anyhow::Result<Cli> {
+        parse_for(Launcher::Other, flags, text)
+    }
+
+    fn parse_for(launcher: Launcher, flags: &str, text: impl AsRef<[u8]>) -> anyhow::Result<Cli> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("swarmd.toml");
         std::fs::write(&path, text)?;
@@ -195,7 +221,10 @@ mod tests {
             .split_whitespace()
             .map(OsString::from)
             .chain([path.into()]);
-        Ok(Cli::try_parse_from(extend_args(args.collect())?)?)
+        Ok(Cli::try_parse_from(extend_args_for(
+            launcher,
+            args.collect(),
+        )?)?)
     }
 
     #[test]
@@ -236,17 +265,26 @@ mod tests {
     }
 
     #[test]
-    fn only_the_packaged_manager_has_a_default_backup_directory() {
-        for (flags, text, expected) in [
-            ("", "", Some("/var/backups/swarmd")),
-            ("", "backup-command = 'true'", Some("/var/backups/swarmd")),
-            ("", "backup-dir = '/b'", Some("/b")),
-            ("-d /other", "", None),
-            ("", "state-dir = '/other'", None),
+    fn manager_of_the_host_has_a_backup_directory_wherever_its_state_is() {
+        use Launcher::{Other, Unit};
+        const DEFAULT: Option<&str> = Some("/var/backups/swarmd");
+
+        for (launcher, flags, text, expected) in [
+            (Other, "", "", DEFAULT),
+            (Other, "", "backup-command = 'true'", DEFAULT),
+            (Other, "", "state-dir = '/other'", DEFAULT),
+            (Other, "-d /var/lib/swarmd/", "", DEFAULT),
+            (Unit, "", "state-dir = '/other'", DEFAULT),
+            (Unit, "-d /other", "", DEFAULT),
+            (Unit, "", "backup-dir = '/b'", Some("/b")),
+            (Other, "-d /other", "", None),
         ] {
-            let directory = parse(flags, text).unwrap().backups.backup_dir;
+            let directory = parse_for(launcher, flags, text).unwrap().backups.backup_dir;
             assert_eq!(directory, expected.map(PathBuf::from), "{flags} {text}");
         }
+
+        let unit = include_str!("../../../packaging/systemd/swarmd.service");
+        assert!(unit.contains(&format!("\nEnvironment={UNIT_VARIABLE}=")));
     }
 
     #[test]
