@@ -15,6 +15,7 @@ const OPEN: &[&str] = &["CA/GetRootCACertificate", "NodeCA"];
 
 /// The methods that workers may call too.
 const FOR_WORKERS: &[&str] = &[
+    "Backups",
     "Dispatcher",
     "LogBroker",
     "Nodes/WithdrawNode",
@@ -194,6 +195,7 @@ const LIMITS: &[(&str, Limits)] = &[
     ("ResourceAllocator/DetachNetwork", limits(KIB,        0,      256,  64,      60)),
     ("LogBroker/ListenSubscriptions",   limits(KIB,        0,      8,    16,      60)),
     ("Nodes/WithdrawNode",              limits(KIB,        0,      1,    1,       60)),
+    ("Backups/FindNewestBackup",        limits(KIB,        0,      1,    1,       60)),
     // One call for each log subscription, which lasts as long as its client reads.
     ("LogBroker/PublishLogs",           limits(4096 * KIB, 16_384, 1024, 100_000, u64::MAX)),
     ("Admin", MANAGERS),

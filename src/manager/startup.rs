@@ -45,6 +45,7 @@ use crate::raft::membership::start_mode::{
 use crate::raft::transport::handshake::{self, Capabilities, Hello, PeerDirectory};
 use crate::raft::{self, Handle, Transport};
 use crate::runtime::blocking;
+use crate::services::keys::autolock;
 use crate::services::model::history::{self, ClusterEvent};
 use crate::services::model::restore;
 use crate::services::rpc::dispatcher::ColdStart;
@@ -343,6 +344,7 @@ async fn commit_pending_pause(
 ) -> Result<(), ManagerError> {
     let node_id = config.security.current().node_id().to_owned();
     pause(member, store, &node_id).await?;
+    keep_unlock_key(config, store).await?;
     if let Some(backup_unix_s) = pending.archive_unix_s {
         hold_pause(store, backup_unix_s).await?;
     }
@@ -370,6 +372,15 @@ async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), Mana
         "restored cluster is paused"
     );
     Ok(())
+}
+
+/// Keeps the restored cluster from returning to an unlock key that its backup no longer needed.
+async fn keep_unlock_key(config: &ManagerConfig, store: &Store) -> Result<(), ManagerError> {
+    let kek = config.security.key_file().kek();
+    let write = store.update(|tx| autolock::keep_key_of_backup(tx, &kek));
+    let result = tokio::time::timeout(LEADER_TIMEOUT, write).await;
+    let step = "storing the unlock key of the backup";
+    Ok(result.map_err(|error| ManagerError::Ended(step, error.to_string()))??)
 }
 
 /// Leaves the end of the pause to the operator; see [`restore::hold`].

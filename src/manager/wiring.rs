@@ -201,6 +201,7 @@ impl Services {
         self.migration
             .add_mixed_group_checks(self.shared_routes(health, stop))
             .add_service(peer.server())
+            .add_service(self.admin.backups_server())
             .add_service(self.admin.consistency.server())
             .add_service(self.raft.raft_server())
             .add_service(self.raft.membership_server(Arc::new(self.control.clone())))

@@ -27,10 +27,10 @@
 //! A needless copy is not harmless: it displaces the oldest of the three that are kept, and leaves
 //! the cluster's keys on a worker's disk. Data that is known to be redundant is therefore erased.
 //!
-//! Unencrypted scheduled backups on the node's own disks hold the same keys. The callers delete them
-//! before a demotion that follows the member's removal, and when the cluster has removed the node;
-//! see `services::backups::unprotected`. They stay after every other cause, during a forced
-//! leave, and while Docker Engines are managers, as in a revert.
+//! Scheduled backups on the node's own disks hold the same keys. The callers delete them before a
+//! demotion that follows the member's removal, and when the cluster has removed the node; see
+//! `services::backups::protection::disposal`. They stay after every other cause, and while Docker
+//! Engines are managers, as in a revert.
 //!
 //! A salvage gives up nothing. It puts other data in place, and keeps every copy. All functions
 //! block.

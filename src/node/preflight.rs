@@ -18,7 +18,7 @@ use crate::identity::enroll::start::read_subject;
 use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
-use crate::services::backups::unprotected;
+use crate::services::backups::protection::disposal::{LastBackup, delete_earlier};
 use crate::storage::RaftStoreOptions;
 use crate::storage::dir::quarantine;
 use crate::storage::dir::remedy::Remedy;
@@ -30,11 +30,12 @@ use crate::storage::open::ReadOnlyStores;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a node's identity after [`check_join_flags`].
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum IdentityState {
     Kept,
-    /// The node was removed from the cluster and must join with the token.
-    Quarantined,
+    /// The node was removed from the cluster and must join with the token. It may have one of its
+    /// scheduled backups left.
+    Quarantined(Option<Box<LastBackup>>),
 }
 
 /// Locks the state directory of a node that is about to start. Refuses a quarantined copy, because
@@ -93,12 +94,15 @@ pub(crate) async fn check_join_flags(
                 "node was removed from the cluster; joining as a new node"
             );
             // After a revert, Docker's managers make no backups, so these may be the last ones.
-            if is_by_swarmd {
-                unprotected::delete_own(dir, backup_dir, credentials.node_id()).await;
-            }
+            let last_backup = if is_by_swarmd {
+                delete_earlier(dir, backup_dir, credentials.node_id()).await
+            } else {
+                None
+            };
+
             PendingJoin::default().write(dir)?;
             disposal::give_up(dir, Cause::NodeRemoved)?;
-            Ok(IdentityState::Quarantined)
+            Ok(IdentityState::Quarantined(last_backup.map(Box::new)))
         }
         _ => {
             tracing::info!(

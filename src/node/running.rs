@@ -1,7 +1,7 @@
 //! Startup and shutdown of a node: identity first, then the manager, then the agent.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -22,6 +22,7 @@ use crate::api::roles::Role;
 use crate::api::types::NodeDescription;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
+use crate::identity::keys::earlier::EarlierKeys;
 use crate::identity::keys::quarantined::QuarantinedKeys;
 use crate::identity::{JoinToken, SecurityConfig};
 use crate::raft::RecoveryRequest;
@@ -40,8 +41,6 @@ pub struct Node {
     /// The supervisor's fatal error.
     failed: watch::Receiver<Option<Arc<NodeError>>>,
     remotes: SharedRemotes,
-    /// See [`Supervisor::is_leaving_by_force`].
-    is_leaving_by_force: Arc<AtomicBool>,
     /// Stops the supervisor, certificate renewal and other background tasks.
     cancel: CancellationToken,
     /// Holds the directory lock until all writers have stopped.
@@ -72,6 +71,7 @@ impl Node {
             handover.follow(security.key_file());
         }
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
+        EarlierKeys::new(&state_dir).follow(security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity, request)?;
 
         // While no node ran, an operator or a restore may have changed these files.
@@ -90,7 +90,6 @@ impl Node {
         let renew = renewer.trigger();
 
         // Start the first manager here, so that its failure fails the node's start.
-        let is_leaving_by_force = Arc::new(AtomicBool::new(false));
         let supervisor = Supervisor {
             config: config.clone(),
             state_dir: state_dir.clone(),
@@ -99,7 +98,6 @@ impl Node {
             renew: renew.clone(),
             renewals: renewer.status(),
             running,
-            is_leaving_by_force: is_leaving_by_force.clone(),
             cancel: cancel.clone(),
         };
         supervisor.quarantine_raft_data_if_worker().await?;
@@ -155,7 +153,6 @@ impl Node {
             agent,
             running: manager_rx,
             supervision,
-            is_leaving_by_force,
             failed,
             remotes,
             security,
@@ -202,12 +199,6 @@ impl Node {
     /// Demotes this node and waits until its manager has stopped. Does nothing on a worker.
     pub(super) async fn demote(&self) -> Result<(), LeaveError> {
         leave::demote(&self.security, &self.running).await
-    }
-
-    /// Like [`Node::demote`], for a forced leave, which keeps the node's backups.
-    pub(super) async fn demote_keeping_backups(&self) -> Result<(), LeaveError> {
-        self.is_leaving_by_force.store(true, Ordering::Relaxed);
-        self.demote().await
     }
 
     /// Stops the node and erases its state. With `force`, quarantines a manager's state instead.
@@ -280,10 +271,20 @@ pub(super) async fn checked_identity(
         let addr = addresses::with_default_port(addr);
         let token = JoinToken::parse(token).map_err(StartError::Token)?;
         let backup_dir = config.backups.directory.clone();
+        let saved = load(&state_dir.state_json()).unwrap_or_default();
         let state =
             preflight::check_join_flags(state_dir, backup_dir, &security, &addr, &token).await?;
-        if state == IdentityState::Quarantined {
-            return Ok((load_identity(config, state_dir, None).await?, true));
+        if let IdentityState::Quarantined(last_backup) = state {
+            let security = load_identity(config, state_dir, None).await?;
+
+            // The managers answer only the new identity.
+            if let Some(last_backup) = last_backup {
+                let mut managers = BTreeSet::from([addr]);
+                managers.extend(saved.into_iter().map(|remote| remote.addr));
+                let managers = Vec::from_iter(managers);
+                last_backup.delete_if_redundant(&security, &managers).await;
+            }
+            return Ok((security, true));
         }
     }
     Ok((security, false))

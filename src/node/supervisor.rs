@@ -8,7 +8,6 @@
 //! that regains the role never bootstraps a second group.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::RecoveryRequest;
 use crate::raft::membership::start_mode::StartError;
 use crate::runtime::{Backoff, blocking};
-use crate::services::backups::unprotected;
+use crate::services::backups::protection::disposal::delete_earlier;
 use crate::services::rpc::control::DirectReader;
 use crate::services::server::bind_remote;
 use crate::storage::backup::mirror;
@@ -84,8 +83,6 @@ pub(crate) struct Supervisor {
     pub renewals: watch::Receiver<RenewalStatus>,
     /// Publishes the running manager.
     pub running: watch::Sender<Option<RunningManager>>,
-    /// Set once a forced leave has begun, whose demotion must delete no backup.
-    pub is_leaving_by_force: Arc<AtomicBool>,
     pub cancel: CancellationToken,
 }
 
@@ -152,6 +149,7 @@ impl Supervisor {
                 },
             )?;
             mirror::remove(&state_dir);
+            Marker::EarlierUnlockKeys.clear(&state_dir)?;
             if key_file.dek().is_some() {
                 key_file.clear_manager_keys().map_err(NodeError::DataKey)?;
             }
@@ -421,11 +419,8 @@ impl Supervisor {
 
                 // The backups go first. After a crash in between, the raft data is quarantined, so
                 // those that remain are no more readable than the state.
-                let is_forced = self.is_leaving_by_force.load(Ordering::Relaxed);
-                if successors == Successors::Swarmd && !is_forced {
-                    let directory = self.config.backups.directory.clone();
-                    let node_id = self.security.current().node_id().to_owned();
-                    unprotected::delete_own(&self.state_dir, directory, &node_id).await;
+                if successors == Successors::Swarmd {
+                    self.give_up_backups().await;
                 }
                 self.give_up_raft_data(Cause::Demoted { is_confirmed: true })
                     .await?;
@@ -435,6 +430,15 @@ impl Supervisor {
         }
 
         self.quarantine_raft_data_if_worker().await
+    }
+
+    async fn give_up_backups(&self) {
+        let directory = self.config.backups.directory.clone();
+        let node_id = self.security.current().node_id().to_owned();
+        if let Some(last) = delete_earlier(&self.state_dir, directory, &node_id).await {
+            let managers = self.other_managers();
+            last.delete_if_redundant(&self.security, &managers).await;
+        }
     }
 
     async fn give_up_raft_data(&self, cause: Cause) -> Result<(), NodeError> {

@@ -346,8 +346,10 @@ fn every_method_has_an_authorization_rule() {
                 let rule = roles::lookup(&path).unwrap_or_else(|| panic!("no rule for {path}"));
                 assert_eq!(rule.path, path);
                 if file.package() == "swarmmanager.v1" {
-                    // A node whose join has failed removes itself.
-                    let is_for_workers = method.name() == "WithdrawNode";
+                    // A node whose join has failed removes itself, and a former manager asks whether
+                    // its backup is the last.
+                    let is_for_workers =
+                        ["WithdrawNode", "FindNewestBackup"].contains(&method.name());
                     assert!(rule.roles.contains(&roles::Role::Manager));
                     assert_eq!(rule.roles.len(), 1 + usize::from(is_for_workers), "{path}");
                     assert!(!rule.insecure);

@@ -88,6 +88,10 @@ impl Kek {
     pub fn key(&self) -> Option<&[u8]> {
         Some(self.key.as_slice()).filter(|key| !key.is_empty())
     }
+
+    pub(crate) fn unlock_key(&self) -> Option<UnlockKey> {
+        UnlockKey::from_bytes(&self.key)
+    }
 }
 
 impl std::fmt::Debug for Kek {
@@ -163,8 +167,8 @@ pub(crate) struct VerifiedKey<'a> {
     /// The certificate in memory. Its file may be damaged.
     pub certificate_pem: &'a [u8],
     pub deks: &'a DekHeaders,
-    /// Whether an unlock key encrypts the key file.
-    pub is_locked: bool,
+    /// The KEK that encrypts the key file.
+    pub kek: &'a Kek,
 }
 
 impl KeyFile {
@@ -390,6 +394,11 @@ impl KeyFile {
         f(&state.deks)
     }
 
+    /// Like [`KeyFile::with_lock`], passing the KEK.
+    pub(crate) fn with_kek<R>(&self, f: impl FnOnce(&Kek) -> R) -> R {
+        f(&self.state.lock().kek)
+    }
+
     /// Returns the current DEK, generating and persisting one if needed.
     pub fn ensure_dek(&self) -> Result<Dek, KeyFileError> {
         if let Some(current) = self.dek() {
@@ -531,7 +540,7 @@ impl KeyFile {
             key_pem: &content,
             certificate_pem: &state.certificate_pem,
             deks: &state.deks,
-            is_locked: state.kek.key().is_some(),
+            kek: &state.kek,
         }))
     }
 
@@ -1287,7 +1296,8 @@ mod tests {
             let file = fixture.file(kek);
             write(&file, &fixture.cluster.cert_and_sec1_key(), None);
             assert_eq!(
-                file.with_verified_key(|key| key.is_locked).unwrap(),
+                file.with_verified_key(|key| key.kek.key().is_some())
+                    .unwrap(),
                 is_locked
             );
         }

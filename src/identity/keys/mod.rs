@@ -2,6 +2,7 @@
 
 pub(crate) mod ca_key;
 pub mod dek;
+pub(crate) mod earlier;
 pub(crate) mod handover;
 pub(crate) mod key_cipher;
 pub(crate) mod key_file;

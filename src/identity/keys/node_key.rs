@@ -56,7 +56,7 @@ impl NodeKey {
 
         let created = time::rfc3339_secs(backup.header.created_unix_s);
         let mut valid_when = match backup.manifest.locked_unix_s.map(time::rfc3339_secs) {
-            Some(locked) => format!("at {locked}, when autolock was applied to the backup"),
+            Some(locked) => format!("at {locked}, when the backup was given its key"),
             None => format!("at {created}, when the backup was made"),
         };
         if let Some(fingerprint) = &backup.manifest.unlock_key_fingerprint {

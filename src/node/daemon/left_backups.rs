@@ -1,8 +1,9 @@
 //! The warning about backups that a former manager still has.
 //!
-//! A confirmed demotion deletes the node's unencrypted scheduled backups on its local disks, but no
-//! others. An unencrypted backup holds the secrets, the CA key and the manager token, and workers are
-//! often less well guarded than managers. So `docker info` and the log name its directory.
+//! A confirmed demotion deletes the node's scheduled backups on its local disks, but no others, and
+//! not the cluster's last. An unencrypted backup holds the secrets, the CA key and the manager token,
+//! and workers are often less well guarded than managers. So `docker info` and the log name its
+//! directory.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use crate::api::roles::Role;
 use crate::docker_api::{LocalNode, NodeState};
 use crate::identity::enroll::start::read_subject;
 use crate::runtime::{blocking, sleep_aligned};
-use crate::services::backups::unprotected::Finder;
+use crate::services::backups::protection::finder::Finder;
 use crate::storage::dir::state_dir::StateDir;
 
 /// The interval for noticing that the backups were deleted, or that their disk was mounted.
@@ -49,7 +50,7 @@ pub(super) async fn report(
             && role != Some(Role::Manager)
             && let Some(cluster_id) = &cluster_id
         {
-            let backups = finder.find(cluster_id, /* locking_node_id */ None).await;
+            let backups = finder.find(cluster_id, /* owner */ None).await.unprotected;
             let parents = backups.iter().filter_map(|path| Path::new(path).parent());
             directories.extend(parents.map(Path::to_owned));
         }

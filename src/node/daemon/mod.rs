@@ -854,7 +854,7 @@ impl Daemon {
             // node keeps running.
             let error = match command {
                 Command::Leave { force: true } => {
-                    if let Err(error) = node.demote_keeping_backups().await {
+                    if let Err(error) = node.demote().await {
                         tracing::warn!(%error, "leaving without a demotion");
                     }
                     return StopReason::Leave { force: true, reply };

@@ -10,7 +10,8 @@ use anyhow::ensure;
 
 use crate::identity::enroll::start::read_subject;
 use crate::manager::recovery::last_write;
-use crate::services::backups::{require_mounted, unprotected};
+use crate::services::backups::protection::directories;
+use crate::services::backups::require_mounted;
 use crate::storage::backup::{self, BackupStatus, ListedBackup, mirror};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::dir::state_dir::StateDir;
@@ -115,7 +116,7 @@ pub(super) fn find(dir: &StateDir, copy: &StateDir, ring: &DekRing) -> Search {
 fn directories(dir: &StateDir) -> Vec<PathBuf> {
     let swarm_dir = mirror::swarm_dir(dir).ok().flatten();
     let mirror = swarm_dir.map(|swarm_dir| swarm_dir.join(mirror::DIRECTORY));
-    let others = unprotected::directories(dir, /* configured */ None);
+    let others = directories::all(dir, /* configured */ None);
     mirror.into_iter().chain(others).collect()
 }
 

@@ -24,7 +24,7 @@ use crate::identity::pki::cert::Subject;
 use crate::identity::{NodeKey, UnlockKey};
 use crate::manager::recovery::last_write;
 use crate::raft::is_incomplete;
-use crate::services::backups::unprotected;
+use crate::services::backups::protection::directories;
 use crate::storage::dir::files::children;
 use crate::storage::dir::quarantine;
 use crate::storage::dir::safety::Marker;
@@ -99,7 +99,7 @@ pub(super) fn describe_alternatives(
 }
 
 fn describe_backups(dir: &StateDir) -> String {
-    let directories = unprotected::directories(dir, /* configured */ None);
+    let directories = directories::all(dir, /* configured */ None);
     let names = Vec::from_iter(directories.iter().map(|path| path.display().to_string()));
     format!(" (look for backups in {})", names.join(", "))
 }

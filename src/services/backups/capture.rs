@@ -24,8 +24,8 @@ pub(super) struct Capture {
     /// An index that the checkpoint must have applied.
     pub applied: u64,
     pub ring: DekRing,
-    /// Whether an unlock key encrypts the key file.
-    pub locked: bool,
+    /// The fingerprint of the unlock key that encrypts the key file, if one does.
+    pub unlock_key_fingerprint: Option<String>,
     pub small_files: Vec<SmallFile>,
 }
 
@@ -54,7 +54,7 @@ pub(super) fn take(
             Ok(Capture {
                 applied,
                 ring,
-                locked: key.is_locked,
+                unlock_key_fingerprint: key.kek.unlock_key().map(|key| key.fingerprint()),
                 small_files: small_files(dir, security, &key, repairs),
             })
         });

@@ -126,16 +126,34 @@ impl CommandRunner {
         let _ = Marker::BackupCommand.set(&self.state_dir.lock(), &backup.to_string_lossy());
     }
 
-    /// Queues the backup whose command had not succeeded when the manager stopped, unless a newer
-    /// one has been submitted since. Blocks.
-    pub(super) fn submit_remembered(&self) {
-        if !self.backups_in_use().is_empty() {
-            return;
-        }
+    /// Returns the backup whose command had not succeeded when the manager stopped. Blocks.
+    pub(super) fn remembered(&self) -> Option<PathBuf> {
         let marker = Marker::BackupCommand.read(&self.state_dir.lock());
-        if let Ok(Some(backup)) = marker {
-            self.submit(Path::new(&backup));
+        marker.ok()?.map(PathBuf::from)
+    }
+
+    /// Queues that backup, unless a newer one has been submitted since.
+    pub(super) fn resume(&self, backup: &Path) {
+        if self.backups_in_use().is_empty() {
+            self.submit(backup);
         }
+    }
+
+    /// Records that `backup` no longer needs the command.
+    pub(super) async fn forget(&self, backup: &Path) {
+        let state_dir = self.state_dir.clone();
+        let backup = backup.to_string_lossy().into_owned();
+        blocking(move || {
+            let dir = state_dir.lock();
+            // The marker may already name a newer backup.
+            if Marker::BackupCommand
+                .read(&dir)
+                .is_ok_and(|text| text == Some(backup))
+            {
+                let _ = Marker::BackupCommand.clear(&dir);
+            }
+        })
+        .await;
     }
 
     /// Queues a backup. It replaces the queued backups whose tickets have been dropped.
@@ -205,19 +223,7 @@ impl CommandRunner {
     }
 
     async fn record_success(&self, job: &Job) {
-        let state_dir = self.state_dir.clone();
-        let backup = job.backup.to_string_lossy().into_owned();
-        blocking(move || {
-            let dir = state_dir.lock();
-            // The marker may already name a newer backup.
-            if Marker::BackupCommand
-                .read(&dir)
-                .is_ok_and(|text| text == Some(backup))
-            {
-                let _ = Marker::BackupCommand.clear(&dir);
-            }
-        })
-        .await;
+        self.forget(&job.backup).await;
 
         let mut state = self.state.lock();
         state.current = None;

@@ -8,7 +8,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{BackupOptions, BackupParts, POLL_INTERVAL, layout};
 use crate::api::admin::RestorePhase;
-use crate::identity::UnlockKey;
 use crate::identity::pki::cert::sha256;
 use crate::raft::Handle;
 use crate::services::model::history::erasure;
@@ -89,7 +88,7 @@ impl Context {
 
     pub(super) fn unlock_key_fingerprint(&self) -> Option<String> {
         let kek = self.parts.security.key_file().kek();
-        Some(UnlockKey::from_bytes(kek.key()?)?.fingerprint())
+        Some(kek.unlock_key()?.fingerprint())
     }
 
     /// Returns the digests that a backup would get now. Blocks.

@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,13 +12,15 @@ use tokio::time::{Instant, sleep};
 use super::context::{Context, Live};
 use super::mirror::Mirror;
 use super::mount::{Location, Record};
+use super::protection::finder::{Finder, Owner};
+use super::protection::rekey::{self, Outcome};
 use super::scrub::{self, Scrubber};
-use super::unprotected::Locking;
 use super::unsaved::{self, Unsaved};
-use super::{BackupFailure, POLL_INTERVAL, configured_passphrase, unix_now, unprotected};
+use super::{BackupFailure, POLL_INTERVAL, configured_passphrase, unix_now};
 use crate::api::types::Service;
 use crate::identity::Kek;
-use crate::runtime::{blocking, sleep_aligned};
+use crate::identity::keys::earlier::EarlierKeys;
+use crate::runtime::{blocking, sleep_aligned, sleep_until};
 use crate::services::model::history::{Row, each_change_from};
 use crate::storage::backup::{self, Backup, BackupError, BackupHeader, BackupStatus, ListedBackup};
 use crate::storage::external::workers::{Job, Worker};
@@ -33,6 +34,8 @@ const MOUNT_INTERVAL: Duration = Duration::from_secs(10);
 const MOUNT_GRACE: Duration = Duration::from_secs(30);
 /// Interval for noticing that unprotected backups were removed.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for backups with an earlier key, which an operator may keep for years.
+const OLD_KEY_RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval for noticing new ones, as in a directory that was mounted late.
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -46,8 +49,13 @@ pub(crate) struct DirectoryStatus {
     /// The paths of the backups that need neither an unlock key nor a passphrase, and that autolock
     /// does not change.
     pub unprotected: Vec<String>,
+    /// The paths of this manager's backups that need an unlock key which its state does not.
+    pub with_old_key: Vec<String>,
     /// Whether the default directory is on a local disk, and no command copies backups from it.
     pub stays_on_host: bool,
+    /// Whether it is on a share, or a command copies backups. While its mount is missing, both this
+    /// and `stays_on_host` may be false.
+    pub leaves_host: bool,
     /// The Unix time at which the layout was found to differ from that of `newest`.
     layout_changed_unix_s: Option<i64>,
     /// The result of the last check of the mount. `None` before the first.
@@ -66,8 +74,8 @@ pub(super) struct Directory {
     changed: Notify,
     /// Whether the directory is on its mount, and has been listed there.
     is_listed: watch::Sender<bool>,
-    /// Whether an earlier scheduled backup could not be locked, and must therefore be reported.
-    has_locking_failed: AtomicBool,
+    /// The key for which the last round of [`Directory::follow_key`] has ended, with its outcome.
+    last_round: Mutex<Option<(Kek, Outcome)>>,
     started: Instant,
     /// The applied index at that time.
     applied_at_start: u64,
@@ -82,7 +90,7 @@ impl Directory {
             unsaved: Mutex::default(),
             changed: Notify::new(),
             is_listed: watch::Sender::new(false),
-            has_locking_failed: AtomicBool::new(false),
+            last_round: Mutex::default(),
             started: Instant::now(),
             applied_at_start: applied,
         }
@@ -217,7 +225,9 @@ impl Directory {
         let mut status = self.status.lock();
         if status.location.as_ref() != Some(location) {
             status.location = Some(location.clone());
-            status.stays_on_host = location.is_local() && self.context.options().command.is_none();
+            let has_command = self.context.options().command.is_some();
+            status.stays_on_host = location.is_local() && !has_command;
+            status.leaves_host = location.is_share() || has_command;
             status.missing_unix_s = None;
             self.is_listed.send_replace(false);
         }
@@ -345,58 +355,75 @@ impl Directory {
         }
     }
 
-    /// Keeps the list of unprotected backups current. Never returns. No request waits for this,
-    /// because a directory may be on a network file system that has gone away.
+    /// Keeps the lists of backups without the state's key current. Never returns. No request waits
+    /// for this, because a directory may be on a network file system that has gone away.
     pub(super) async fn watch_unprotected(&self) {
-        let finder = unprotected::Finder::new(
-            &self.context.parts.state_dir,
-            self.context.options().directory.clone(),
-        );
+        let parts = &self.context.parts;
+        let finder = Finder::new(&parts.state_dir, self.context.options().directory.clone());
         loop {
-            let parts = &self.context.parts;
-            let will_lock = !self.has_locking_failed.load(Ordering::Relaxed);
-            let locking_node_id = will_lock.then_some(parts.node_id.as_str());
-            let paths = finder.find(&parts.cluster_id, locking_node_id).await;
-            let is_settled = paths.is_empty() && self.context.unlock_key_fingerprint().is_some();
-            let interval = if is_settled {
-                IDLE_RESCAN_INTERVAL
-            } else {
-                RESCAN_INTERVAL
+            let kek = parts.security.key_file().kek();
+            let last_round = self.last_round.lock().clone();
+            let outcome = last_round.and_then(|(key, outcome)| (key == kek).then_some(outcome));
+            let owner = Owner {
+                node_id: parts.node_id.clone(),
+                fingerprint: kek.unlock_key().map(|key| key.fingerprint()),
+                has_failed: outcome == Some(Outcome::Failed),
             };
-            self.status.lock().unprotected = paths;
+            let mut found = finder.find(&parts.cluster_id, Some(&owner)).await;
+
+            // Most backups with an earlier key are about to get the current one.
+            if matches!(outcome, None | Some(Outcome::Postponed)) {
+                found.with_old_key.clear();
+            }
 
             // Unprotected backups matter only with autolock, so there is no rescan without it.
-            let rescan_due = async {
-                sleep(interval).await;
-                while self.context.unlock_key_fingerprint().is_none() {
+            let interval = match (kek.key(), &found.unprotected[..], &found.with_old_key[..]) {
+                (Some(_), [_, ..], _) => Some(RESCAN_INTERVAL),
+                (_, _, [_, ..]) => Some(OLD_KEY_RESCAN_INTERVAL),
+                (Some(_), [], []) => Some(IDLE_RESCAN_INTERVAL),
+                (None, _, []) => None,
+            };
+            {
+                let mut status = self.status.lock();
+                status.unprotected = found.unprotected;
+                status.with_old_key = found.with_old_key;
+            }
+
+            let key_changed = async {
+                while parts.security.key_file().kek() == kek {
                     sleep_aligned(RESCAN_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = self.changed.notified() => {}
-                () = rescan_due => {}
+                () = key_changed => {}
+                () = sleep_until(interval.map(|interval| Instant::now() + interval)) => {}
             }
         }
     }
 
-    /// Locks this node's earlier scheduled backups while autolock is on. `in_use` returns those that
-    /// the backup command needs. Never returns.
-    pub(super) async fn lock_earlier(
-        &self,
+    /// Gives this node's earlier backups the key that its state has; see [`rekey`]. `in_use` returns
+    /// those that the backup command needs. Never returns.
+    pub(super) async fn follow_key(
+        self: &Arc<Self>,
         in_use: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     ) {
         let mut finished_for = None;
         loop {
-            // Each new backup starts another round. It may have been begun before the key was locked,
+            // Each new backup starts another round. It may have been begun before the key changed,
             // or be on a disk that was mounted late.
             let kek = self.context.parts.security.key_file().kek();
-            let subject = Some((kek.version, self.newest()));
-            if kek.key().is_some() && finished_for != subject {
-                let result = self.lock_all(&kek, in_use.clone()).await;
-                self.has_locking_failed
-                    .store(result == Locking::Failed, Ordering::Relaxed);
-                if result != Locking::Postponed {
+            let subject = Some((kek.clone(), self.newest(), self.is_listed()));
+            if finished_for != subject {
+                let outcome = self.run_key_round(&kek, in_use.clone()).await;
+                if outcome != Outcome::Postponed {
                     finished_for = subject;
+                }
+
+                let round = Some((kek, outcome));
+                let is_news =
+                    std::mem::replace(&mut *self.last_round.lock(), round.clone()) != round;
+                if is_news || outcome != Outcome::Postponed {
                     self.notify_changed();
                 }
             }
@@ -404,25 +431,39 @@ impl Directory {
         }
     }
 
-    /// Makes one round of [`Directory::lock_earlier`] over all local directories.
-    async fn lock_all(
-        &self,
+    /// Makes one round of [`Directory::follow_key`], and forgets the earlier keys if it has reached
+    /// every backup.
+    async fn run_key_round(
+        self: &Arc<Self>,
         kek: &Kek,
         in_use: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
-    ) -> Locking {
-        let parts = &self.context.parts;
-        let configured = self.context.options().directory.clone();
-        let mut result = Locking::Done;
-        for path in unprotected::local_directories(&parts.state_dir, configured).await {
-            // This counts as a backup, so that none is pruned or mirrored meanwhile.
-            let (node_id, kek, in_use) = (parts.node_id.clone(), kek.clone(), in_use.clone());
-            let lock = move |worker: &Worker| {
-                unprotected::lock_own(worker.directory(), &node_id, &kek, &in_use())
-            };
-            let locked = self.context.workers.run(Job::Backup, &path, lock).await;
-            result = result.max(locked.unwrap_or(Locking::Postponed));
+    ) -> Outcome {
+        let mut listed = self.is_listed.subscribe();
+        let was_listed = *listed.borrow_and_update();
+        let outcome = rekey::run_round(&self.context, kek, in_use).await;
+        let earlier = EarlierKeys::new(&self.context.parts.state_dir);
+        if outcome != Outcome::Done || blocking(move || earlier.is_empty()).await {
+            return outcome;
         }
-        result
+
+        // An empty mount point has no backups to change, but its disk will return with some.
+        if let Some(path) = &self.context.options().directory {
+            let directory = self.clone();
+            let check = move |worker: &Worker| directory.require_mounted(worker.directory());
+            let checked = self.context.workers.run(Job::FindMount, path, check).await;
+            let has_stayed = was_listed && listed.has_changed().is_ok_and(|it| !it);
+            if !has_stayed || !matches!(checked, Ok(Ok(()))) {
+                return outcome;
+            }
+        }
+
+        let (context, kek) = (self.context.clone(), kek.clone());
+        blocking(move || {
+            let parts = &context.parts;
+            EarlierKeys::new(&parts.state_dir).forget(parts.security.key_file(), &kek);
+        })
+        .await;
+        outcome
     }
 
     /// Keeps the list of damaged backups current. Returns only if there is no default directory.

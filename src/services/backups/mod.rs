@@ -17,8 +17,9 @@
 //! therefore used only through [`external`]. Its file system may also be missing; see `mount`.
 //!
 //! Each job has one owner: `writer` makes a backup, `scheduler` starts those that the
-//! `schedule` calls for, `directory` knows the existing ones, and `mirror` copies the newest.
-//! This module starts their loops, and assembles the status from them.
+//! `schedule` calls for, `directory` knows the existing ones, `protection` has them follow the
+//! state's key, and `mirror` copies the newest. This module starts their loops, and assembles the
+//! status from them.
 
 mod capture;
 mod command;
@@ -27,11 +28,11 @@ mod directory;
 mod layout;
 mod mirror;
 mod mount;
+pub(crate) mod protection;
 mod schedule;
 mod scheduler;
 mod scrub;
 mod stopped;
-pub(crate) mod unprotected;
 mod unsaved;
 mod writer;
 
@@ -42,6 +43,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
+use crate::api::admin::NewestBackup;
 use crate::identity::SecurityConfig;
 use crate::raft::Handle;
 use crate::runtime::{TaskSet, blocking};
@@ -224,12 +226,11 @@ impl Backups {
 
         // The backup that the command was copying, and the passphrase, may be on a late mount.
         self.directory.wait_until_listed().await;
-        let writer = self.writer.clone();
-        blocking(move || writer.resume_command()).await;
+        self.writer.resume_command().await;
 
         let writer = self.writer.clone();
-        let lock_earlier = self.directory.lock_earlier(move || writer.backups_in_use());
-        tokio::join!(lock_earlier, self.run_schedule(live));
+        let follow_key = self.directory.follow_key(move || writer.backups_in_use());
+        tokio::join!(follow_key, self.run_schedule(live));
     }
 
     async fn run_schedule(&self, live: &Arc<Live>) {
@@ -269,6 +270,31 @@ impl Backups {
     /// Lists the backups in `directory`, oldest first.
     pub(crate) async fn list(&self, directory: &Path) -> Result<Vec<ListedBackup>, BackupFailure> {
         self.directory.list(directory).await
+    }
+
+    /// Describes the newest intact backup in the default directory to a former manager, which then
+    /// may delete its own. The directory is listed again, because a command may have emptied it.
+    pub(crate) async fn find_newest(&self) -> Result<NewestBackup, BackupFailure> {
+        let Some(path) = &self.options().directory else {
+            return Ok(NewestBackup::default());
+        };
+        if self.context.has_diverged() {
+            return Ok(NewestBackup::default());
+        }
+
+        let backups = self.list(path).await?;
+        let state = self.state();
+        let newest = backups.iter().rfind(|backup| {
+            backup.is_complete()
+                && backup.name.node_id == self.context.parts.node_id
+                && !state.directory.damaged.contains(&backup.path)
+        });
+
+        let is_held_up = state.error.is_some() || self.is_paused() || self.is_outdated();
+        Ok(NewestBackup {
+            created_unix_seconds: newest.map_or(0, |backup| backup.name.started_at.as_second()),
+            is_kept_current: self.options().interval.is_some() && !is_held_up,
+        })
     }
 
     /// Returns whether the root CA or the unlock key has changed since the latest backup.

@@ -20,6 +20,7 @@ use super::BackupFailure;
 use crate::storage::dir::state_dir::{StateDir, StateDirError};
 use crate::storage::external::mount_table::Mount;
 use crate::storage::external::observation::Observation;
+use crate::storage::external::share;
 
 /// The mount of a backup directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,6 +132,12 @@ impl Record {
         self.directory == to_utf8(configured)
     }
 
+    /// Returns whether `directory` belongs on the recorded mount, unless that is known to be a disk.
+    pub(super) fn may_be_share(&self, directory: &Path) -> bool {
+        !matches!(self.mount.medium, Some(Medium::Disk { .. }))
+            && (self.is_for(directory) || share::leads_to(directory, &self.mount.mount_point))
+    }
+
     /// Fails if a backup in `directory`, which need not be the recorded one, would be written to
     /// the empty mount point.
     pub(super) fn protect(&self, dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
@@ -171,6 +178,11 @@ impl Location {
             Location::Mounted(mount) => !mount.is_share(),
             Location::Missing(_) => false,
         }
+    }
+
+    /// Returns whether backups would be written to a share.
+    pub(super) fn is_share(&self) -> bool {
+        !self.is_local() && !matches!(self, Location::Missing(_))
     }
 
     /// Fails unless a backup may be written to `directory`, which is at this location.
@@ -404,6 +416,19 @@ mod tests {
             // The record of a share whose directory had that path would look the same.
             let location = find(&[ROOT], directory, Some(&record));
             assert_eq!(location, Location::Missing(point.into()));
+        }
+    }
+
+    #[test]
+    fn only_the_record_of_a_disk_rules_out_a_share() {
+        let directory = Path::new("/mnt/nas/b");
+        let record = |line| Record::new(directory, &OwnMount::new(&mount_table::parse(line)[0]));
+        let old = record_of_0_9(directory, Path::new("/mnt/nas"), "/");
+
+        for (record, expected) in [(record(NAS), true), (old, true), (record(PARTITION), false)] {
+            assert_eq!(record.may_be_share(directory), expected);
+            assert_eq!(record.may_be_share(Path::new("/mnt/nas/earlier")), expected);
+            assert!(!record.may_be_share(Path::new("/mnt/nas2")));
         }
     }
 

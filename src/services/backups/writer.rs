@@ -11,8 +11,10 @@ use super::command::{CommandRunner, Ticket};
 use super::context::Context;
 use super::directory::Directory;
 use super::mirror::Mirror;
-use super::{BackupFailure, capture, read_passphrase, require_outside, unix_now, unprotected};
+use super::protection::directories;
+use super::{BackupFailure, capture, read_passphrase, require_outside, unix_now};
 use crate::api::ids::new_id;
+use crate::runtime::blocking;
 use crate::storage::backup::throttle::IoThrottle;
 use crate::storage::backup::{
     self, Backup, BackupError, Destination, Passphrase, Progress, RESERVE_BYTES, RESERVE_BYTES_MIN,
@@ -59,7 +61,7 @@ impl Trigger {
 #[derive(Clone, Copy)]
 struct Attempt<'a> {
     passphrase: Option<&'a Passphrase>,
-    allowance: Allowance,
+    trigger: Trigger,
     /// The free space that the manager must keep.
     reserve_bytes: u64,
 }
@@ -147,10 +149,28 @@ impl Writer {
         }
     }
 
-    /// Queues a command that was left undone when the manager stopped. Blocks.
-    pub(super) fn resume_command(&self) {
-        if let Some(command) = &self.command {
-            command.submit_remembered();
+    /// Queues a command that was left undone when the manager stopped.
+    pub(super) async fn resume_command(self: &Arc<Self>) {
+        let writer = self.clone();
+        let remembered = blocking(move || writer.command.as_ref()?.remembered()).await;
+        let Some(path) = remembered else {
+            return;
+        };
+
+        // The manager may have been killed before that backup got its name.
+        let partial = path.with_extension("partial");
+        let is_partial = move |_: &Worker| partial.exists();
+        let workers = &self.context.workers;
+        let is_partial = workers.run(Job::List, files::parent_of(&path), is_partial);
+        let is_partial = is_partial.await.unwrap_or(false);
+
+        let Some(command) = &self.command else {
+            return;
+        };
+        if is_partial {
+            command.forget(&path).await;
+        } else {
+            command.resume(&path);
         }
     }
 
@@ -202,15 +222,10 @@ impl Writer {
             };
 
             writer.status.lock().running += 1;
-            let result = writer.write(
-                worker,
-                trigger.allowance(),
-                passphrase.clone(),
-                &mut observe,
-            );
+            let result = writer.write(worker, trigger, passphrase.clone(), &mut observe);
             writer.record_result(directory, &result);
             let written = result?;
-            let ticket = writer.follow_up(trigger, directory, &written.path, passphrase)?;
+            let ticket = writer.follow_up(trigger, directory, &written.path, passphrase);
             Ok::<_, BackupFailure>((written, ticket))
         };
         let result = self.context.workers.run(Job::Backup, directory, work).await;
@@ -253,8 +268,7 @@ impl Writer {
         directory: &Path,
         path: &Path,
         passphrase: Option<Passphrase>,
-    ) -> Result<Option<Ticket>, BackupError> {
-        self.remember(directory, path)?;
+    ) -> Option<Ticket> {
         if let Trigger::Schedule(interval) = trigger {
             self.prune(directory, interval, path);
         }
@@ -262,10 +276,10 @@ impl Writer {
             self.mirror.update(passphrase);
         }
         self.directory.notify_changed();
-        Ok(self.command.as_ref().map(|command| command.submit(path)))
+        self.command.as_ref().map(|command| command.submit(path))
     }
 
-    /// Notes a new backup in the state directory, for the next start. Blocks.
+    /// Notes a backup that is about to get its name in the state directory, for the next start. Blocks.
     fn remember(&self, directory: &Path, path: &Path) -> Result<(), BackupError> {
         // If a stop has left this worker behind, the state directory may be another manager's.
         let _live = self.context.live()?;
@@ -273,7 +287,7 @@ impl Writer {
         if let Some(command) = &self.command {
             command.remember(path);
         }
-        unprotected::remember(&self.context.parts.state_dir, directory);
+        directories::remember(&self.context.parts.state_dir, directory);
         Ok(())
     }
 
@@ -307,7 +321,7 @@ impl Writer {
     fn write(
         &self,
         worker: &Worker,
-        allowance: Allowance,
+        trigger: Trigger,
         passphrase: Option<Passphrase>,
         observe: backup::Observer<'_>,
     ) -> Result<Backup, BackupFailure> {
@@ -327,7 +341,7 @@ impl Writer {
         let passphrase = self.passphrase(worker, passphrase)?;
         let mut attempt = Attempt {
             passphrase: passphrase.as_ref(),
-            allowance,
+            trigger,
             reserve_bytes: RESERVE_BYTES,
         };
         let mut written = self.write_once(worker, attempt, observe);
@@ -458,8 +472,8 @@ impl Writer {
             address: parts.address.clone(),
             term: live.member.status().term,
             applied: capture.applied,
-            locked: capture.locked,
-            unlock_key_fingerprint: self.context.unlock_key_fingerprint(),
+            locked: capture.unlock_key_fingerprint.is_some(),
+            unlock_key_fingerprint: capture.unlock_key_fingerprint,
             digests,
             created_at: jiff::Timestamp::now(),
         };
@@ -475,15 +489,22 @@ impl Writer {
                 state_dir: parts.state_dir.path(),
                 bytes: attempt.reserve_bytes,
             }),
-            allowance: attempt.allowance,
+            allowance: attempt.trigger.allowance(),
         };
-        Ok(backup::write(
+        let record = |partial: &Path, path: &Path| {
+            if let Trigger::Schedule(_) = attempt.trigger {
+                backup::mark_scheduled(partial)?;
+            }
+            self.remember(directory, path)
+        };
+        Ok(backup::write_and_record(
             &destination,
             &source,
             &capture.small_files,
             &checkpoint,
             &capture.ring,
             observe,
+            record,
         )?)
     }
 
@@ -527,8 +548,13 @@ impl Writer {
         let mirror_device = self.mirror.device();
         let db = self.context.live()?.store.db();
         let state_dir = &self.context.parts.state_dir;
-        let bytes =
-            backup::missing_space(db, state_dir, directory, mirror_device, attempt.allowance)?;
+        let bytes = backup::missing_space(
+            db,
+            state_dir,
+            directory,
+            mirror_device,
+            attempt.trigger.allowance(),
+        )?;
 
         // No intact backup is given up for a corrupt database. The disk may have been too full for
         // a checkpoint, so check the files that the checkpoint will have.

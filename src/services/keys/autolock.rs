@@ -21,7 +21,8 @@ use crate::identity::keys::key_file::{KekChange, KeyFileError};
 use crate::identity::keys::unlock_key::{SUBSYSTEM, UnlockKeyError};
 use crate::identity::{Kek, SecurityConfig, UnlockKey};
 use crate::runtime::{blocking, sleep_until};
-use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
+use crate::services::model::cluster::default_cluster;
+use crate::storage::{Interest, RecvError, Store, StoreError, StoreObject, Table, Tx};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -117,6 +118,33 @@ pub(crate) fn current_unlock_key(cluster: &Cluster) -> Option<UnlockKey> {
         .iter()
         .find(|entry| entry.subsystem == SUBSYSTEM)?;
     UnlockKey::from_bytes(&entry.key)
+}
+
+/// Gives a restored cluster the unlock key that has opened its backup, or turns autolock off if the
+/// backup needed none. `kek` is that of the restored key file.
+///
+/// The two differ if the backup has followed a later change of the key, which leaves its KEK without
+/// a version. The manager would otherwise return to the key in its store, which the operator may have
+/// discarded, and could not be unlocked after its next restart.
+pub(crate) fn keep_key_of_backup(tx: &mut Tx, kek: &Kek) -> Result<(), StoreError> {
+    let Some(cluster) = default_cluster(&*tx)? else {
+        return Ok(());
+    };
+    let key = kek.unlock_key();
+    if kek.version != 0 || current_unlock_key(&cluster) == key {
+        return Ok(());
+    }
+
+    let mut cluster = Arc::unwrap_or_clone(cluster);
+    let spec = cluster.spec.get_or_insert_default();
+    spec.encryption_config
+        .get_or_insert_default()
+        .auto_lock_managers = key.is_some();
+
+    let entries = &mut cluster.unlock_keys;
+    entries.retain(|entry| entry.subsystem != SUBSYSTEM);
+    entries.extend(key.map(|key| key.cluster_entry()));
+    tx.update(cluster).map(drop)
 }
 
 /// Adds or removes the unlock key to match the cluster's spec. `rotate` replaces an existing key.

@@ -102,10 +102,15 @@ pub(super) enum Kind {
     /// reported if the last backup predates the root CA, the unlock key, or a change made 30
     /// minutes ago.
     BackupStale,
-    /// Note. No manager has scheduled backups.
+    /// Note. No manager has scheduled backups, or only some have.
     BackupOff,
     /// Note. No manager has a `backup-command`, or a `backup-dir` on a network file system.
     BackupLocal,
+    /// Warning. A manager's backups have no passphrase or stay on its host, unlike those of another
+    /// manager.
+    BackupUneven,
+    /// Note. A manager's backup needs an [earlier unlock key](../backups.md#the-unlock-key-of-a-backup).
+    BackupOldKey,
     /// Warning. Autolock is on, but an earlier backup on a manager needs no key or passphrase.
     /// Covers the directories that the manager has written to, and `/var/backups/swarmd`.
     BackupUnprotected,
@@ -301,6 +306,8 @@ mod tests {
             Kind::BackupUnprotected => {
                 Run(MONITORING, "doctor_names_a_backup_from_before_autolock")
             }
+            Kind::BackupOldKey => Run(MONITORING, "doctor_names_a_backup_that_keeps_its_key"),
+            Kind::BackupUneven => NoCommand("it is an edit of the manager's settings"),
             Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),

@@ -1061,6 +1061,52 @@ fn bypassed_protection_is_reported() {
 }
 
 #[test]
+fn manager_that_lacks_the_backup_settings_of_another_is_reported() {
+    use crate::api::admin::BackupSchedule;
+
+    let schedule = |has_passphrase, stays_on_host, leaves_host| BackupSchedule {
+        interval_seconds: 86_400,
+        has_passphrase,
+        stays_on_host,
+        leaves_host,
+        ..Default::default()
+    };
+    let default = schedule(Some(false), true, false);
+    let encrypted = schedule(Some(true), true, false);
+    let as_in_the_guide = schedule(Some(true), false, true);
+    let without_its_mount = schedule(Some(true), false, false);
+    let of_version_0_10 = schedule(None, false, false);
+
+    for (own, other, expected) in [
+        (
+            &default,
+            &as_in_the_guide,
+            "have no passphrase and stay on its host",
+        ),
+        (&default, &encrypted, "have no passphrase"),
+        (&encrypted, &as_in_the_guide, "stay on its host"),
+        (&default, &default, ""),
+        (&as_in_the_guide, &as_in_the_guide, ""),
+        (&encrypted, &without_its_mount, ""),
+        (&as_in_the_guide, &of_version_0_10, ""),
+    ] {
+        let (mut facts, mut peer) = (healthy(), healthy_peer());
+        facts.local.status.backups = Some(own.clone());
+        peer.status.backups = Some(other.clone());
+        facts.peers.push(peer);
+
+        let mut found = checks::evaluate(&facts);
+        found.retain(|finding| finding.check == "backup_uneven");
+        let messages = Vec::from_iter(found.into_iter().map(|finding| finding.message));
+        let message = format!("the backups of manager host1 {expected}, unlike those of host2");
+        assert_eq!(
+            messages,
+            Vec::from_iter((!expected.is_empty()).then_some(message))
+        );
+    }
+}
+
+#[test]
 fn problems_of_a_host_are_reported() {
     let found = findings(|facts| {
         facts.local.host.pairing_error = "it is stopped".into();

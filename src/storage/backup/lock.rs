@@ -1,4 +1,4 @@
-//! Replacement of a backup's node key by one that the unlock key encrypts.
+//! Replacement of a backup's node key by one that another unlock key encrypts, or none.
 //!
 //! The key file and the manifest with its hash must change together. The new form is therefore built
 //! as a partial backup next to the old one, with hard links to the other files, and the two
@@ -20,10 +20,10 @@ use super::{manifest, paths};
 use crate::storage::dir::files;
 use crate::storage::dir::state_dir::{self, BACKUP_FILE, FILE_MODE};
 
-/// A node key file that an unlock key encrypts.
-pub(crate) struct LockedKey<'a> {
+/// The new form of a node key file.
+pub(crate) struct NewKey<'a> {
     pub content: &'a [u8],
-    /// The fingerprint of that unlock key.
+    /// The fingerprint of the unlock key that encrypts it, if one does.
     pub fingerprint: Option<String>,
 }
 
@@ -32,13 +32,13 @@ pub(crate) struct LockedKey<'a> {
 pub(crate) fn replace_key(
     backup: &Backup,
     name: &BackupName,
-    key: LockedKey<'_>,
+    key: NewKey<'_>,
 ) -> Result<(), BackupError> {
     let directory = files::parent_of(&backup.path);
     let partial = directory.join(name.partial().to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;
 
-    let exchanged = write_locked(backup, &partial, key).and_then(|()| {
+    let exchanged = write_new_form(backup, &partial, key).and_then(|()| {
         fail::fail_point!("backup::before_exchange");
         renameat_with(CWD, &partial, CWD, &backup.path, RenameFlags::EXCHANGE)
             .map_err(|error| BackupError::io("replace", &backup.path)(error.into()))
@@ -53,14 +53,15 @@ pub(crate) fn replace_key(
     exchanged.and(removed)
 }
 
-/// Durably writes the locked form of `backup` to the directory `target`.
-fn write_locked(backup: &Backup, target: &Path, key: LockedKey<'_>) -> Result<(), BackupError> {
+/// Durably writes the new form of `backup` to the directory `target`.
+fn write_new_form(backup: &Backup, target: &Path, key: NewKey<'_>) -> Result<(), BackupError> {
     link_files(&backup.path, target)?;
+    fail::fail_point!("backup::after_links");
 
     let mut manifest = backup.manifest.clone();
-    manifest.locked = true;
+    manifest.locked = key.fingerprint.is_some();
     manifest.unlock_key_fingerprint = key.fingerprint;
-    manifest.locked_unix_s = Some(jiff::Timestamp::now().as_second());
+    manifest.locked_unix_s = manifest.locked.then(|| jiff::Timestamp::now().as_second());
     if let Some(entry) = manifest.files.iter_mut().find(|it| it.path == paths::KEY) {
         entry.bytes = key.content.len() as u64;
         entry.sha256 = HEXLOWER.encode(digest(&SHA256, key.content).as_ref());

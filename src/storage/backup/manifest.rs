@@ -125,12 +125,12 @@ pub struct Manifest {
     pub members: Vec<GroupMember>,
     /// Number of objects by table.
     pub objects: BTreeMap<String, u64>,
-    /// True if the node key needs the unlock key from the time of the backup.
+    /// True if the node key needs an unlock key.
     pub locked: bool,
     /// The fingerprint of that unlock key, if the backup was made by a running manager.
     #[serde(default)]
     pub unlock_key_fingerprint: Option<String>,
-    /// The Unix time at which the node key was locked, if that was after the backup was made.
+    /// The Unix time at which the node key got that key, if that was after the backup was made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked_unix_s: Option<i64>,
     /// Whether the root CA key is encrypted with a passphrase.

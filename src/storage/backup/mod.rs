@@ -53,10 +53,10 @@ pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;
 pub(crate) use retention::{
-    PartialLock, list_scheduled, prune_for_space, remove_finished, remove_partials,
+    PartialLock, mark_scheduled, prune_for_space, remove_finished, remove_partials,
 };
 pub use write::{Destination, Reserve, SourceInfo, prepare_directory, write};
-pub(crate) use write::{missing_space, read_small_files};
+pub(crate) use write::{missing_space, read_small_files, write_and_record};
 
 /// The default backup directory of a packaged host.
 pub const PACKAGED_BACKUP_DIR: &str = "/var/backups/swarmd";

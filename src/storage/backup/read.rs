@@ -19,6 +19,9 @@ use super::progress::{Observer, ProgressMeter, Step};
 use crate::storage::dir::files::if_exists;
 use crate::storage::external::file::ExternalFile;
 
+/// A marker file in each backup that the schedule has made. It is not a field of the header,
+/// because earlier versions could not decrypt a backup whose header has a field unknown to them.
+pub(super) const SCHEDULED_FILE: &str = "SCHEDULED";
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
 /// Largest file that is read into memory.
@@ -175,6 +178,8 @@ pub struct ListedBackup {
     pub path: PathBuf,
     pub name: BackupName,
     pub status: BackupStatus,
+    /// Whether the schedule has made it. Only such a backup is ever deleted.
+    pub is_scheduled: bool,
 }
 
 /// A backup's status, judging by its directory name and its manifest file (`BACKUP`).
@@ -204,7 +209,13 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
     for (name, path) in list_names(directory)? {
         crate::runtime::Progress::report();
         let status = read_status(&name, &path);
-        backups.push(ListedBackup { path, name, status });
+        let is_scheduled = path.join(SCHEDULED_FILE).exists();
+        backups.push(ListedBackup {
+            path,
+            name,
+            status,
+            is_scheduled,
+        });
     }
     Ok(backups)
 }

@@ -11,15 +11,12 @@ use rustix::fs::{FlockOperation, flock};
 use super::cipher::Passphrase;
 use super::error::BackupError;
 use super::progress::Observer;
-use super::read::{Backup, ListedBackup, list};
+use super::read::{Backup, ListedBackup, SCHEDULED_FILE, list};
 use crate::storage::dir::{files, state_dir};
 use crate::storage::external;
 
-/// A marker file in each backup that the schedule has made. It is not a field of the header,
-/// because earlier versions could not decrypt a backup whose header has a field unknown to them.
-pub(super) const SCHEDULED_FILE: &str = "SCHEDULED";
-/// The content of that file, which is never read. A job that deletes empty files would otherwise
-/// exempt every backup from retention.
+/// The content of [`SCHEDULED_FILE`], which is never read. A job that deletes empty files would
+/// otherwise exempt every backup from retention.
 const SCHEDULED_TEXT: &[u8] = b"swarmd made this backup on its schedule, and will delete it.\n";
 
 /// The number of intact backups that are kept even if a new one then does not fit. With two, one
@@ -61,9 +58,18 @@ pub(crate) fn remove_partials(
     remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
-/// Marks the backup `newest` as scheduled, and removes the node's oldest scheduled backups beyond
-/// the newest `keep`. Returns the removed paths. A backup that an operator has made in the same
-/// directory, for example before an upgrade, stays until the operator deletes it.
+/// Durably marks a partial backup as scheduled. If it got its name first, a kill in between would
+/// leave a backup that looks like an operator's, and never expires.
+pub(crate) fn mark_scheduled(partial: &Path) -> Result<(), BackupError> {
+    let mark = partial.join(SCHEDULED_FILE);
+    external::file::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
+        .map_err(BackupError::io("create", &mark))?;
+    Ok(state_dir::sync_dir(partial)?)
+}
+
+/// Removes the node's oldest scheduled backups beyond the newest `keep`. Returns the removed paths.
+/// A backup that an operator has made in the same directory, for example before an upgrade, stays
+/// until the operator deletes it.
 ///
 /// The first backup in each of the last `keep` intervals stays too. Otherwise a morning on which
 /// seven nodes join, each followed by a backup, would displace the backups of the past week.
@@ -82,10 +88,6 @@ pub fn prune(
     in_use: &[PathBuf],
     damaged: &[PathBuf],
 ) -> Result<Vec<PathBuf>, BackupError> {
-    let mark = newest.join(SCHEDULED_FILE);
-    external::file::write_synced(&mark, SCHEDULED_TEXT, state_dir::FILE_MODE)
-        .map_err(BackupError::io("create", &mark))?;
-
     let mut backups = list_scheduled(directory, node_id)?;
     let is_intact =
         |backup: &&ListedBackup| backup.is_complete() && !damaged.contains(&backup.path);
@@ -192,13 +194,10 @@ fn unshared_bytes(path: &Path) -> u64 {
 }
 
 /// Lists a node's finished scheduled backups, oldest first. Some may be damaged.
-pub(crate) fn list_scheduled(
-    directory: &Path,
-    node_id: &str,
-) -> Result<Vec<ListedBackup>, BackupError> {
+fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, BackupError> {
     let mut backups = list(directory)?;
     backups.retain(|backup| !backup.name.partial && backup.name.node_id == node_id);
-    backups.retain(|backup| backup.path.join(SCHEDULED_FILE).exists());
+    backups.retain(|backup| backup.is_scheduled);
     Ok(backups)
 }
 

@@ -140,6 +140,29 @@ pub fn write(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Backup, BackupError> {
+    let record = |_: &Path, _: &Path| Ok(());
+    write_and_record(
+        destination,
+        source,
+        small_files,
+        database,
+        ring,
+        observe,
+        record,
+    )
+}
+
+/// Like [`write`], and calls `record` with the paths of the verified partial backup and of its final
+/// name, before the rename. Whatever `record` stores thus exists whenever the backup does.
+pub(crate) fn write_and_record(
+    destination: &Destination<'_>,
+    source: &SourceInfo,
+    small_files: &[SmallFile],
+    database: &Path,
+    ring: &DekRing,
+    observe: Observer<'_>,
+    record: impl FnOnce(&Path, &Path) -> Result<(), BackupError>,
+) -> Result<Backup, BackupError> {
     let name = BackupName::new(&source.node_id, source.created_at)?;
     let partial = destination.directory.join(name.partial().to_string());
     let path = destination.directory.join(name.to_string());
@@ -156,8 +179,10 @@ pub fn write(
     )
     .and_then(|backup| {
         backup.verify(observe)?;
+        record(&partial, &path)?;
         fail::fail_point!("backup::before_rename");
         finalize(destination.directory, &partial, &path)?;
+        fail::fail_point!("backup::after_rename");
         Ok(backup)
     });
 

@@ -189,6 +189,7 @@ pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     Marker::BackupCommand.clear(dir)?;
     Marker::BackupDirectories.clear(dir)?;
     Marker::BackupMirror.clear(dir)?;
+    Marker::EarlierUnlockKeys.clear(dir)?;
     Marker::SealBackups.clear(dir)?;
     Marker::Fence.clear(dir)?;
     remove_if_empty(&dir.safety());

@@ -23,6 +23,9 @@ pub enum Marker {
     BackupDirectories,
     /// The swarm directory of the paired Engine, which holds a copy of the newest backup.
     BackupMirror,
+    /// Backups may still need unlock keys that the state no longer does. The text is those keys,
+    /// sealed.
+    EarlierUnlockKeys,
     /// The state comes from an encrypted backup, and no passphrase has been configured since. The
     /// manager makes no unencrypted backup meanwhile.
     SealBackups,
@@ -69,6 +72,7 @@ impl Marker {
             Marker::BackupCommand => "backup-command",
             Marker::BackupDirectories => "backup-directories",
             Marker::BackupMirror => "backup-mirror",
+            Marker::EarlierUnlockKeys => "earlier-unlock-keys",
             Marker::SealBackups => "seal-backups",
             Marker::Fence => "fence",
             Marker::PausePending => "pause-pending",

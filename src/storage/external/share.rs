@@ -15,6 +15,23 @@ pub(crate) fn is_on_share(path: &Path) -> bool {
     !shares.is_empty() && leads_to_any(path, &shares)
 }
 
+/// Returns whether `path` is, or would be created, below the mark of an automounter, which may mount
+/// a share there at any time. Does not make it act. Blocks.
+pub(crate) fn is_below_automounter(path: &Path) -> bool {
+    leads_to_any(path, &find_marks(mount_table::read_with_automounts()))
+}
+
+/// Returns whether `path` is, or would be created, below `mount_point`. Makes no call there. Blocks.
+pub(crate) fn leads_to(path: &Path, mount_point: &Path) -> bool {
+    leads_to_any(path, &[mount_point.to_owned()])
+}
+
+/// Returns the mount points of the automounters among `mounts`.
+fn find_marks(mounts: Vec<Mount>) -> Vec<PathBuf> {
+    let marks = mounts.into_iter().filter(Mount::is_automount);
+    marks.map(|mount| mount.point).collect()
+}
+
 /// Returns the mount points of the shares among `mounts`.
 fn find_shares(mounts: Vec<Mount>) -> Vec<PathBuf> {
     let shares = mounts.into_iter().filter(Mount::is_share);
@@ -75,6 +92,23 @@ mod tests {
                       4 1 0:4 / /mnt/my\\040box rw - fuse.sshfs user@host: rw\n";
         let expected = ["/mnt/nas", "/mnt/my box"].map(PathBuf::from);
         assert_eq!(find_shares(mount_table::parse(mounts)), expected);
+    }
+
+    #[test]
+    fn idle_automounter_is_found_by_its_mark() {
+        let mounts = "1 1 8:0 / / rw - ext4 /dev/vda rw\n\
+                      2 1 0:2 / /mnt/nas rw - autofs systemd-1 rw,direct\n\
+                      3 1 0:3 / /net rw - autofs -hosts rw,indirect\n";
+        let marks = find_marks(mount_table::parse_with_automounts(mounts));
+
+        for (path, expected) in [
+            ("/mnt/nas", true),
+            ("/mnt/nas/swarm", true),
+            ("/net/nas/export/swarm", true),
+            ("/mnt/nas2", false),
+        ] {
+            assert_eq!(leads_to_any(Path::new(path), &marks), expected, "{path}");
+        }
     }
 
     #[test]

@@ -244,6 +244,26 @@ fn doctor_names_a_backup_from_before_autolock() {
 }
 
 #[test]
+fn doctor_names_a_backup_that_keeps_its_key() {
+    let node = start(&["--autolock"]);
+    let old = crate::recovery::mistakes::back_up(&node);
+    ctl(&node, "unlock-key --rotate");
+
+    let wait_until_named = |is_expected: bool| {
+        wait_for("doctor has looked at the backups", TIMEOUT, || {
+            let findings = wait_findings(&node, 0, &[]);
+            let is_named = findings.iter().any(|it| it["check"] == "backup_old_key");
+            let text = format!("{findings:?}");
+            (is_named == is_expected).then_some(findings).ok_or(text)
+        })
+    };
+    let findings = wait_until_named(true);
+    follow(&node, &findings, "backup_old_key");
+    assert!(!old.exists());
+    wait_until_named(false);
+}
+
+#[test]
 fn doctor_reports_backups_that_are_damaged_later() {
     let dir = tempfile::tempdir().unwrap();
     let backups = dir.path().to_str().unwrap();

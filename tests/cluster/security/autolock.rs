@@ -42,7 +42,7 @@ fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
 }
 
 /// Returns the unlock key that a manager reports.
-fn fetch_unlock_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
+pub fn fetch_unlock_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
     let response = node.ctl_json(&[&["unlock-key"], args].concat());
     UnlockKey::parse(response["unlockKey"].as_str().expect("autolock is on"))
         .expect("parse the unlock key")
@@ -56,7 +56,7 @@ pub fn enable_autolock(nodes: &[Swarmd]) -> UnlockKey {
     key
 }
 
-fn wait_locked_with(nodes: &[Swarmd], key: &UnlockKey) {
+pub fn wait_locked_with(nodes: &[Swarmd], key: &UnlockKey) {
     wait_for("the managers adopt the unlock key", TIMEOUT, || {
         if nodes.iter().all(|node| is_locked_with(node, key)) {
             Ok(())

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use super::autolock::{enable_autolock, write_unlock_key};
+use super::autolock::{enable_autolock, fetch_unlock_key, wait_locked_with, write_unlock_key};
 use crate::harness::members::{id_of, start_joiner, start_managers, wait_applied};
 use crate::harness::mounts::{FuseShare, SmallDisk};
 use crate::harness::swarmd::Swarmd;
@@ -12,7 +12,7 @@ use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, stdo
 use crate::membership::leave::leave;
 use crate::recovery::failpoints::kill_at_failpoint;
 use crate::recovery::mistakes::{quarantined_copies, set_join_flags};
-use swarm_manager::identity::{NodeKey, ParsedKeyFile};
+use swarm_manager::identity::{NodeKey, ParsedKeyFile, UnlockKey};
 
 const VALUE: &str = "needle-of-the-secret!";
 
@@ -55,11 +55,15 @@ fn leaking(backups: &Path) -> Vec<PathBuf> {
     paths
 }
 
+fn is_scheduled(backup: &Path) -> bool {
+    backup.extension().is_none() && backup.join("SCHEDULED").exists()
+}
+
 /// Waits for a scheduled backup that yields the secret.
 fn wait_scheduled(backups: &Path) -> PathBuf {
     wait_for("a scheduled backup has the secret", TIMEOUT, || {
         let mut paths = leaking(backups).into_iter();
-        let found = paths.find(|path| path.join("SCHEDULED").exists());
+        let found = paths.find(|path| is_scheduled(path));
         found.ok_or_else(|| format!("{:?}", children(backups)))
     })
 }
@@ -69,12 +73,18 @@ fn schedule_flags(backups: &Path) -> [&str; 4] {
     ["--backup-dir", backups, "--backup-interval", "24h"]
 }
 
-/// Returns a leader with the secret, a second manager that backs up to `backups`, and its backup.
+/// Returns a leader with the secret and backups of its own, a second manager that backs up to
+/// `backups`, and its backup.
 fn start_two(backups: &Path) -> (Swarmd, Swarmd, PathBuf) {
-    let leader = Swarmd::start(&[]);
+    let mut leader = Swarmd::prepare(&[]);
+    let own = leader.dir.path().join("backups");
+    leader.flags.extend(schedule_flags(&own).map(str::to_owned));
+    leader.start_and_wait_ready();
     create_secret(&leader);
+
     let second = start_joiner(&leader, "manager", &schedule_flags(backups));
     let scheduled = wait_scheduled(backups);
+    wait_scheduled(&own);
     (leader, second, scheduled)
 }
 
@@ -138,16 +148,65 @@ fn demotion_keeps_the_backups_on_a_share() {
 }
 
 #[test]
-fn leave_deletes_the_backups_unless_it_is_forced() {
+fn leave_deletes_the_backups_even_if_it_is_forced() {
     for flags in [&[][..], &["--force"]] {
         let dir = tempfile::tempdir().unwrap();
-        let (_leader, second, scheduled) = start_two(dir.path());
+        let (_leader, second, _) = start_two(dir.path());
         stdout(leave(&second, flags)).unwrap();
-
-        let is_forced = !flags.is_empty();
-        assert_eq!(yields_secret(&scheduled, &[]), is_forced);
-        assert_eq!(children(dir.path()).is_empty(), !is_forced);
+        assert_eq!(children(dir.path()), [] as [PathBuf; 0], "{flags:?}");
     }
+}
+
+#[test]
+fn demotion_deletes_locked_backups_too() {
+    let dir = tempfile::tempdir().unwrap();
+    let (leader, second, _) = start_two(dir.path());
+    let nodes = [leader, second];
+    enable_autolock(&nodes);
+    wait_leaking(dir.path(), &[]);
+    back_up(&nodes[0]);
+    wait_for("the leader's backup is current", TIMEOUT, || {
+        let backups = nodes[0].ctl_json(&["cluster", "status"])["backups"].clone();
+        (backups["outdated"] != true)
+            .then_some(())
+            .ok_or(backups.to_string())
+    });
+
+    demote(&nodes[0], &nodes[1]);
+    assert_eq!(children(dir.path()), [] as [PathBuf; 0]);
+}
+
+#[test]
+fn demotion_keeps_the_newest_intact_backup_if_no_other_manager_has_one() {
+    // The leader's backups fail, because its directory cannot be created.
+    let dir = tempfile::tempdir().unwrap();
+    let (backups, obstacle) = (dir.path().join("backups"), dir.path().join("file"));
+    fs::write(&obstacle, "").unwrap();
+    let leader = Swarmd::start(&schedule_flags(&obstacle));
+    create_secret(&leader);
+    let mut second = start_joiner(&leader, "manager", &schedule_flags(&backups));
+    let scheduled = wait_scheduled(&backups);
+
+    // The manager has three backups and makes no more. The newest is damaged.
+    second.stop();
+    second
+        .flags
+        .retain(|flag| !["--backup-interval", "24h"].contains(&flag.as_str()));
+    second.flags.push("--backup-interval=0s".to_owned());
+    second.start_and_wait_ready();
+    wait_for("the manager is back", TIMEOUT, || {
+        stdout(second.ctl_output(&["secret", "ls"]))
+    });
+    let [intact, damaged] = [(); 2].map(|()| back_up(&second));
+    for backup in [&intact, &damaged] {
+        fs::copy(scheduled.join("SCHEDULED"), backup.join("SCHEDULED")).unwrap();
+    }
+    fs::write(damaged.join("raft/db/1/CURRENT"), "garbled").unwrap();
+
+    demote(&leader, &second);
+    assert_eq!(children(&backups), std::slice::from_ref(&intact));
+    assert_restorable(&intact, &[]);
+    second.wait_line("has unencrypted backups");
 }
 
 #[test]
@@ -165,22 +224,54 @@ fn refused_demotion_and_lost_quorum_delete_nothing() {
     assert!(yields_secret(&scheduled, &[]));
 }
 
+/// Stops `node`, removes it from the cluster, and gives it a join token for its next start.
+fn remove_while_down(leader: &Swarmd, node: &mut Swarmd) {
+    let id = id_of(node);
+    node.kill();
+    leader.ctl(&["node", "demote", &id]);
+    wait_for("the node is removed", TIMEOUT, || {
+        stdout(leader.ctl_output(&["node", "rm", "--force", &id]))
+    });
+    set_join_flags(node, leader, "worker");
+}
+
 #[test]
 fn manager_that_was_removed_while_down_deletes_its_backups() {
     let dir = tempfile::tempdir().unwrap();
     let (leader, mut second, scheduled) = start_two(dir.path());
     let _third = start_joiner(&leader, "manager", &[]);
-    let id = id_of(&second);
-    second.kill();
-    leader.ctl(&["node", "demote", &id]);
-    wait_for("the node is removed", TIMEOUT, || {
-        stdout(leader.ctl_output(&["node", "rm", "--force", &id]))
-    });
+    remove_while_down(&leader, &mut second);
     assert!(yields_secret(&scheduled, &[]));
 
-    set_join_flags(&mut second, &leader, "worker");
     second.start_and_wait_ready();
     assert_eq!(leaking(dir.path()), [] as [PathBuf; 0]);
+}
+
+/// Like an idle automount, the share is not in the mount table at the boot, and yet the directory
+/// shows the backups.
+#[test]
+fn removed_manager_deletes_nothing_below_its_recorded_share() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, path) = (dir.path().join("disk"), dir.path().join("share"));
+    let Some(_disk) = SmallDisk::mount(&disk, "2g") else {
+        return;
+    };
+    let Some(share) = FuseShare::mount(&disk, &path) else {
+        return;
+    };
+    let (leader, mut second, scheduled) = start_two(&path);
+    let _third = start_joiner(&leader, "manager", &[]);
+    remove_while_down(&leader, &mut second);
+
+    drop(share);
+    let mut copy = Command::new("cp");
+    copy.arg("-rT").args([&disk, &path]);
+    assert!(copy.status().unwrap().success());
+    let before = children(&path);
+
+    second.start_and_wait_ready();
+    assert_eq!(children(&path), before);
+    assert!(yields_secret(&scheduled, &[]));
 }
 
 /// Asserts that `backup` is intact, and that it can be restored with `flags`.
@@ -204,88 +295,273 @@ fn wait_leaking(backups: &Path, expected: &[PathBuf]) {
     });
 }
 
-#[test]
-fn autolock_locks_the_earlier_scheduled_backups() {
-    let dir = tempfile::tempdir().unwrap();
-    let (node, scheduled) = start_one(dir.path());
-    let manual = back_up(&node);
+/// Returns whether the key file of a backup or a state directory needs just `key`.
+fn needs(dir: &Path, key: Option<&UnlockKey>) -> bool {
+    let content = fs::read(dir.join("certificates/swarm-node.key")).unwrap_or_default();
+    ParsedKeyFile::parse(&content).is_some_and(|file| match key {
+        Some(key) => file.is_locked() && file.find_kek(std::slice::from_ref(key)).is_ok(),
+        None => !file.is_locked(),
+    })
+}
 
-    let key = enable_autolock(std::slice::from_ref(&node));
-    wait_leaking(dir.path(), std::slice::from_ref(&manual));
-    assert_restorable(&scheduled, &write_unlock_key(&node, &key));
-    let error = failure_stderr(&swarm_db("verify", &scheduled, &[]));
-    assert_contains(&error, "when autolock was applied to the backup");
-    assert_contains(&error, &key.fingerprint());
+/// Waits until `node` and its scheduled backups need `key`, and its state keeps no earlier key.
+fn wait_followed(node: &Swarmd, backups: &Path, key: Option<&UnlockKey>) {
+    wait_for("the backups have the state's key", TIMEOUT, || {
+        let mut behind = children(backups);
+        behind.retain(|path| path.extension().is_some() || is_scheduled(path) && !needs(path, key));
+        let is_done = needs(&node.state_dir(), key)
+            && behind.is_empty()
+            && !node.state_dir().join("safety/earlier-unlock-keys").exists();
+        is_done.then_some(()).ok_or(format!("{behind:?}"))
+    });
+}
 
-    let status = node.ctl_json(&["cluster", "status"]);
-    assert_eq!(
-        status["backups"]["unprotected"],
-        serde_json::json!([manual])
-    );
+fn wait_named(node: &Swarmd, field: &str, expected: &[&PathBuf]) {
+    wait_for("the status names the backups", TIMEOUT, || {
+        let named = node.ctl_json(&["cluster", "status"])["backups"][field].clone();
+        let is_expected = named == serde_json::json!(expected);
+        is_expected.then_some(()).ok_or(named.to_string())
+    });
 }
 
 #[test]
-fn node_from_a_backup_that_was_locked_later_follows_its_own_cluster() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut node, scheduled) = start_one(dir.path());
-    let key = enable_autolock(std::slice::from_ref(&node));
-    wait_leaking(dir.path(), &[]);
-    node.stop();
+fn backups_in_the_backup_directory_follow_the_unlock_key() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (node, scheduled) = start_one(dir.path());
+    let manual = back_up(&node);
+    let elsewhere = node.ctl(&["backup", "create", "--dir", other.path().to_str().unwrap()]);
+    let elsewhere = PathBuf::from(elsewhere.trim_end());
 
+    // Autolock locks all backups in that directory, and names the one elsewhere.
+    let first = enable_autolock(std::slice::from_ref(&node));
+    wait_leaking(dir.path(), &[]);
+    for backup in [&scheduled, &manual] {
+        assert_restorable(backup, &write_unlock_key(&node, &first));
+        let error = failure_stderr(&swarm_db("verify", backup, &[]));
+        assert_contains(&error, "when the backup was given its key");
+        assert_contains(&error, &first.fingerprint());
+    }
+    wait_named(&node, "unprotected", &[&elsewhere]);
+
+    // After a rotation, the earlier key opens none of them.
+    let second = fetch_unlock_key(&node, &["--rotate"]);
+    wait_followed(&node, dir.path(), Some(&second));
+    for backup in [&scheduled, &manual] {
+        assert!(!yields_secret(backup, &write_unlock_key(&node, &first)));
+        assert_restorable(backup, &write_unlock_key(&node, &second));
+    }
+
+    // Without autolock, only the operator's backup stays locked, and is named.
+    let output = node.ctl_output(&["cluster", "update", "--autolock=false"]);
+    assert_contains(&output_text(&output), manual.to_str().unwrap());
+    wait_followed(&node, dir.path(), None);
+    assert_restorable(&scheduled, &[]);
+    assert!(needs(&manual, Some(&second)) && needs(&elsewhere, None));
+    wait_named(&node, "withOldKey", &[&manual]);
+}
+
+#[test]
+fn backups_on_a_disk_that_was_missing_follow_when_it_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, backups) = (dir.path().join("disk"), dir.path().join("mnt"));
+    let Some(_disk) = SmallDisk::mount(&disk, "2g") else {
+        return;
+    };
+    fs::create_dir(&backups).unwrap();
+    let run = |program: &str, args: &[&Path]| {
+        assert!(Command::new(program).args(args).status().unwrap().success());
+    };
+    let mount = || run("mount", &[Path::new("--bind"), &disk, &backups]);
+    let unmount = || run("umount", &[Path::new("--lazy"), &backups]);
+
+    mount();
+    let (mut node, scheduled) = start_one(&backups);
+    let first = enable_autolock(std::slice::from_ref(&node));
+    wait_followed(&node, &backups, Some(&first));
+
+    // The key changes twice, and the manager restarts.
+    unmount();
+    fetch_unlock_key(&node, &["--rotate"]);
+    let third = fetch_unlock_key(&node, &["--rotate"]);
+    wait_locked_with(std::slice::from_ref(&node), &third);
+    node.kill();
+    let flags = write_unlock_key(&node, &third);
+    node.flags.extend(flags.clone());
+
+    mount();
+    node.start_and_wait_ready();
+    wait_followed(&node, &backups, Some(&third));
+    assert_restorable(&scheduled, &flags);
+    node.kill();
+    unmount();
+}
+
+/// Restores `backup`, which needs `key`, and asserts that the new cluster needs no other.
+fn assert_restored_cluster_has(backup: &Path, key: Option<&UnlockKey>) {
     let mut restored = Swarmd::prepare(&[]);
-    let plain_flags = restored.flags.clone();
-    let flags = write_unlock_key(&restored, &key);
+    let flags = Vec::from_iter(
+        key.into_iter()
+            .flat_map(|key| write_unlock_key(&restored, key)),
+    );
     let line = format!("restore {}", restored.state_dir().display());
-    stdout(swarm_db(&line, &scheduled, &flags)).unwrap();
+    stdout(swarm_db(&line, backup, &flags)).unwrap();
     restored.flags.extend(flags);
     restored.flags.push("--force-new-cluster".to_owned());
     restored.start_and_wait_ready();
 
-    // The restored cluster has no autolock, so its manager must start without a key.
-    let key_file = restored.state_dir().join("certificates/swarm-node.key");
-    wait_for("the key file is unlocked", TIMEOUT, || {
-        let parsed = ParsedKeyFile::parse(&fs::read(&key_file).unwrap()).unwrap();
-        (!parsed.is_locked()).then_some(()).ok_or_else(String::new)
-    });
+    let shown = restored.ctl_json(&["unlock-key"]);
+    let expected = key.map(|key| key.text().to_string());
+    assert_eq!(shown["unlockKey"].as_str(), expected.as_deref());
+
+    // The manager starts again with that key, and follows the next one.
     restored.stop();
-    restored.flags = plain_flags;
+    restored.flags.pop();
     restored.start_and_wait_ready();
-    enable_autolock(std::slice::from_ref(&restored));
+    restored.ctl(&["cluster", "update", "--autolock=true"]);
+    let next = fetch_unlock_key(&restored, &["--rotate"]);
+    wait_locked_with(std::slice::from_ref(&restored), &next);
+}
+
+#[test]
+fn restored_cluster_has_the_key_that_opened_its_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, from_before_autolock) = start_one(dir.path());
+    let first = enable_autolock(std::slice::from_ref(&node));
+    let manual = back_up(&node);
+    let scheduled = wait_for("a scheduled backup has the first key", TIMEOUT, || {
+        let mut newest = children(dir.path());
+        newest.retain(|path| is_scheduled(path));
+        let newest = newest.into_iter().max().unwrap();
+        let manifest = fs::read_to_string(newest.join("BACKUP")).unwrap_or_default();
+        let is_original = needs(&newest, Some(&first)) && !manifest.contains("locked_unix_s");
+        is_original.then_some(newest).ok_or(manifest)
+    });
+
+    let second = fetch_unlock_key(&node, &["--rotate"]);
+    wait_followed(&node, dir.path(), Some(&second));
+    let copy = dir.path().join("copy");
+    let mut cp = Command::new("cp");
+    cp.arg("-r").args([&from_before_autolock, &copy]);
+    assert!(cp.status().unwrap().success());
+    fs::remove_file(copy.join("SCHEDULED")).unwrap();
+
+    node.ctl(&["cluster", "update", "--autolock=false"]);
+    wait_followed(&node, dir.path(), None);
+    node.stop();
+
+    assert_restored_cluster_has(&copy, Some(&second));
+    assert_restored_cluster_has(&manual, Some(&second));
+    assert_restored_cluster_has(&scheduled, None);
+}
+
+/// Turns autolock on, rotates its key and turns it off, and kills the manager at `point` each time.
+fn kill_during_each_change_of_the_key(point: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, scheduled) = start_one(dir.path());
+    let manual = back_up(&node);
+    let plain_flags = node.flags.clone();
+
+    let mut keys = Vec::new();
+    for change in ["--autolock=true", "--rotate-unlock-key", "--autolock=false"] {
+        // The manager is killed only after it has reported its key.
+        node.stop();
+        node.hold_at(point);
+        node.start_and_wait_ready();
+        let shown = node.ctl_json(&["cluster", "update", change]);
+        let key = shown["unlockKey"]
+            .as_str()
+            .map(|text| UnlockKey::parse(text).unwrap());
+        node.kill();
+
+        // The operator has the old key and the new one.
+        let file = node.dir.path().join("keys");
+        keys.extend(key.as_ref().map(|key| key.text().to_string()));
+        let known = if key.is_some() { 2 } else { 1 };
+        fs::write(&file, keys[keys.len().saturating_sub(known)..].join("\n")).unwrap();
+        let flags = [format!("--unlock-key-file={}", file.display())];
+        node.flags = [&plain_flags[..], &flags].concat();
+
+        node.env.clear();
+        kill_at_failpoint(&mut node, point, 1);
+        node.spawn();
+        assert!(!node.wait_exit().success());
+        node.env.clear();
+
+        let finished = children(dir.path()).into_iter();
+        for backup in finished.filter(|path| path.extension().is_none()) {
+            stdout(swarm_db("verify", &backup, &flags)).unwrap();
+        }
+        assert_restorable(&scheduled, &flags);
+
+        node.start_and_wait_ready();
+        wait_followed(&node, dir.path(), key.as_ref());
+        if key.is_some() {
+            wait_leaking(dir.path(), &[]);
+            assert!(needs(&manual, key.as_ref()), "{change}");
+        }
+    }
 }
 
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
-fn kill_while_backups_are_locked_leaves_each_restorable() {
-    for point in ["backup::before_exchange", "backup::after_exchange"] {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut node, _) = start_one(dir.path());
-        node.stop();
-        let earlier = leaking(dir.path());
-        let mut all = children(dir.path());
-        all.retain(|path| path.extension().is_none());
+fn kill_while_backups_change_their_key_leaves_each_restorable() {
+    for step in ["after_links", "before_exchange", "after_exchange"] {
+        kill_during_each_change_of_the_key(&format!("backup::{step}"));
+    }
+}
 
-        // The manager is killed only after it has reported its key.
-        node.hold_at(point);
-        node.start_and_wait_ready();
-        let key = enable_autolock(std::slice::from_ref(&node));
-        let flags = write_unlock_key(&node, &key);
-        node.kill();
-        node.env.clear();
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn kill_while_the_state_changes_its_key_leaves_no_backup_behind() {
+    for point in ["kek::before_key", "kek::after_key"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut node, scheduled) = start_one(dir.path());
+        let first = enable_autolock(std::slice::from_ref(&node));
+        wait_followed(&node, dir.path(), Some(&first));
+
+        // The state needs no key or the first one afterwards, so the reply may be lost.
+        node.stop();
+        let flags = write_unlock_key(&node, &first);
         node.flags.extend(flags.clone());
+        kill_at_failpoint(&mut node, point, 1);
+        node.start_and_wait_ready();
+        node.ctl_output(&["cluster", "update", "--autolock=false"]);
+        assert!(!node.wait_exit().success());
+        assert_restorable(&scheduled, &flags);
+
+        node.env.clear();
+        node.start_and_wait_ready();
+        wait_followed(&node, dir.path(), None);
+        assert_restorable(&scheduled, &[]);
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn kill_around_the_rename_leaves_no_backup_unmarked_or_uncopied() {
+    for point in ["backup::before_rename", "backup::after_rename"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (backups, log) = (dir.path().join("backups"), dir.path().join("copied"));
+        let mut node = Swarmd::prepare(&schedule_flags(&backups));
+        node.flags
+            .push(format!("--backup-command=echo $BACKUP >>{}", log.display()));
         kill_at_failpoint(&mut node, point, 1);
         node.spawn();
         assert!(!node.wait_exit().success());
 
-        for backup in &all {
-            stdout(swarm_db("verify", backup, &flags)).unwrap();
-        }
-        for backup in &earlier {
-            assert_restorable(backup, &flags);
-        }
-
         node.env.clear();
         node.start_and_wait_ready();
-        wait_leaking(dir.path(), &[]);
+        wait_for("all backups, and only those, are copied", TIMEOUT, || {
+            let copied = fs::read_to_string(&log).unwrap_or_default();
+            let mut all = children(&backups);
+            all.sort();
+            let is_done = !all.is_empty() && copied.lines().map(Path::new).eq(&all);
+            is_done.then_some(()).ok_or(format!("{all:?}: {copied}"))
+        });
+
+        node.stop();
+        let mut all = children(&backups).into_iter();
+        assert!(all.all(|path| is_scheduled(&path)), "{point}");
     }
 }
 

@@ -15,7 +15,7 @@ use swarm_manager::api::admin::{
 };
 use swarm_manager::api::time;
 use swarm_manager::cells;
-use swarm_manager::cli::output::{Format, print_text, print_text_or_message, table};
+use swarm_manager::cli::output::{Format, print_text, print_text_or_message, sanitize, table};
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::source::{Source, check_without_key};
@@ -44,7 +44,7 @@ pub enum Command {
     },
     /// List backups and the manager's schedule
     #[command(
-        after_help = "Examples:\n  swarmctl backup ls\n  swarmctl backup ls --dir /mnt/offsite --format json\n\nWith --dir, no manager is contacted."
+        after_help = "Examples:\n  swarmctl backup ls\n  swarmctl backup ls --dir /mnt/offsite --format json\n\nWith --dir, no manager is contacted. A sealed backup needs its passphrase, a locked one an unlock key, and a complete one neither."
     )]
     Ls {
         /// Directory of backups (default: the manager's --backup-dir)
@@ -144,26 +144,85 @@ pub async fn create(
     Ok(())
 }
 
-const COLUMNS: [&str; 9] = [
-    "BACKUP", "CREATED", "STATE", "HOST", "NODE", "EPOCH", "INDEX", "SIZE", "SEALED",
-];
+/// A name has 52 characters, and the other columns fill a line of 80.
+const COLUMNS: [&str; 4] = ["BACKUP", "AGE", "SIZE", "STATE"];
 
-/// Returns a table row. INDEX is the applied raft index; SEALED means encrypted with a passphrase.
-fn row(info: &BackupInfo) -> Vec<String> {
+/// Formats the backups of a directory, with one table for each host and epoch.
+fn list_text(response: &ListBackupsResponse, now_unix_s: i64) -> String {
+    let mut groups: Vec<Vec<&BackupInfo>> = Vec::new();
+    for info in &response.backups {
+        let is_alike =
+            |other: &&BackupInfo| (&other.host, &other.epoch) == (&info.host, &info.epoch);
+        match groups.iter_mut().find(|group| group.iter().all(is_alike)) {
+            Some(group) => group.push(info),
+            None => groups.push(vec![info]),
+        }
+    }
+
+    let directory = sanitize(&response.directory);
+    let mut text = if groups.is_empty() {
+        format!("No backups in {directory}\n")
+    } else {
+        format!("Backups in {directory}\n")
+    };
+    for group in groups {
+        text.push('\n');
+        // An unfinished or unusable backup has neither, and a very old one no host.
+        if let Some(first) = group.first().filter(|first| !first.epoch.is_empty()) {
+            let host = Some(&*first.host).filter(|host| !host.is_empty());
+            let host = sanitize(host.unwrap_or("unknown"));
+            text += &format!("Host {host}, epoch {}:\n", first.epoch);
+        }
+        text += &table(&COLUMNS, group.iter().map(|info| row(info, now_unix_s)));
+    }
+
+    for info in response.backups.iter().filter(|it| !it.reason.is_empty()) {
+        text += &format!("\n{}\n", sanitize(&info.reason));
+    }
+    text
+}
+
+fn row(info: &BackupInfo, now_unix_s: i64) -> Vec<String> {
+    let name = Path::new(&info.path).file_name().unwrap_or_default();
+    let name = name.to_string_lossy();
+    let state = if info.sealed {
+        "sealed"
+    } else if info.locked {
+        "locked"
+    } else {
+        &info.state
+    };
     cells![
-        info.path,
-        ago(info.created_unix_seconds),
-        match info.reason.as_str() {
-            "" => info.state.clone(),
-            reason => format!("{}: {reason}", info.state),
-        },
-        info.host,
-        info.node_id,
-        info.epoch,
-        info.applied_index,
-        format!("{:.1} MiB", info.bytes as f64 / (1 << 20) as f64),
-        if info.sealed { "yes" } else { "no" },
+        name.strip_suffix(".partial").unwrap_or(&name),
+        short_age(now_unix_s.saturating_sub(info.created_unix_seconds)),
+        short_size(info.bytes),
+        state,
     ]
+}
+
+fn short_age(seconds: i64) -> String {
+    match seconds.max(0) {
+        seconds @ ..60 => format!("{seconds}s"),
+        seconds @ ..3_600 => format!("{}m", seconds / 60),
+        seconds @ ..172_800 => format!("{}h", seconds / 3_600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// Formats a size in the unit that suits it. An unfinished or unusable backup has none.
+fn short_size(bytes: u64) -> String {
+    if bytes == 0 {
+        return String::new();
+    }
+
+    let (mut size, mut unit) = (bytes as f64 / 1024.0, "KiB");
+    for larger in ["MiB", "GiB", "TiB"] {
+        if size >= 999.5 {
+            (size, unit) = (size / 1024.0, larger);
+        }
+    }
+    let decimals = usize::from(size < 9.95);
+    format!("{size:.decimals$} {unit}")
 }
 
 async fn list(context: &mut Context) -> anyhow::Result<()> {
@@ -173,7 +232,7 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
 }
 
 fn print_list(format: Format, response: &ListBackupsResponse) -> anyhow::Result<()> {
-    let mut text = table(&COLUMNS, response.backups.iter().map(row));
+    let mut text = list_text(response, time::now().seconds);
     if let Some(schedule) = &response.schedule {
         text += &format!("\n{}\n", schedule_text(schedule));
     }
@@ -288,6 +347,53 @@ fn ago(unix_seconds: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn list_fits_a_terminal_of_80_columns() {
+        const NOW: i64 = 1_800_000_000;
+        let backup = |day: u8, age_s: i64, bytes, epoch: &str| BackupInfo {
+            path: format!("/b/backup-{}-202701{day:02}T020000-000", "n".repeat(25)),
+            state: "complete".into(),
+            host: "host1".into(),
+            epoch: epoch.into(),
+            created_unix_seconds: NOW - age_s,
+            bytes,
+            ..Default::default()
+        };
+        let mut backups = vec![
+            backup(1, 400 * 86_400, 21_000, "1f"),
+            backup(2, 47 * 3_600, 1_023_900, "1f"),
+            backup(3, 90, 700 << 20, "2e"),
+            backup(4, 5, 0, ""),
+        ];
+        backups[1].locked = true;
+        backups[2].sealed = true;
+        backups[3].state = "partial".into();
+        backups[3].path += ".partial";
+
+        let response = ListBackupsResponse {
+            directory: "/b".into(),
+            backups,
+            schedule: None,
+        };
+        let expected = "\
+Backups in /b
+
+Host host1, epoch 1f:
+BACKUP                                                AGE   SIZE     STATE
+backup-nnnnnnnnnnnnnnnnnnnnnnnnn-20270101T020000-000  400d  21 KiB   complete
+backup-nnnnnnnnnnnnnnnnnnnnnnnnn-20270102T020000-000  47h   1.0 MiB  locked
+
+Host host1, epoch 2e:
+BACKUP                                                AGE  SIZE     STATE
+backup-nnnnnnnnnnnnnnnnnnnnnnnnn-20270103T020000-000  1m   700 MiB  sealed
+
+BACKUP                                                AGE  SIZE  STATE
+backup-nnnnnnnnnnnnnnnnnnnnnnnnn-20270104T020000-000  5s         partial
+";
+        assert_eq!(list_text(&response, NOW), expected);
+        assert!(expected.lines().all(|line| line.len() <= 80));
+    }
 
     #[test]
     fn schedule_text_shows_the_last_failure() {

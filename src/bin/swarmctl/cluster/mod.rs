@@ -592,8 +592,10 @@ async fn print_update(
             return print_json(&add_tokens(unlock::key_json(key), tokens));
         }
         unlock::print_key(context.format, key)?;
-        if args.autolock == Some(true) {
-            unlock::warn_of_unprotected_backups(context).await;
+        match args.autolock {
+            Some(true) => unlock::warn_of_unprotected_backups(context).await,
+            Some(false) => unlock::warn_of_locked_backups(context).await,
+            None => {}
         }
     }
 

@@ -19,7 +19,7 @@ use crate::resolve;
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::root_key_client::RootKeyClient;
 use swarm_manager::api::admin::{
-    ProtectRootKeyRequest, RootKeyState, StatusRequest, UnlockRequest,
+    ListBackupsRequest, ProtectRootKeyRequest, RootKeyState, StatusRequest, UnlockRequest,
 };
 use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::*;
@@ -170,6 +170,28 @@ pub async fn warn_of_unprotected_backups(context: &mut Context) {
         eprintln!(
             "Warning: these backups give away every secret without the unlock key. `swarmctl \
              doctor` lists those of all managers, with the remedy.\n  {}",
+            paths.join("\n  ")
+        );
+    }
+}
+
+/// Names the backups on this host that stay locked when autolock is turned off.
+pub async fn warn_of_locked_backups(context: &mut Context) {
+    // A manager without a backup directory has nothing to list.
+    let response = context
+        .admin
+        .list_backups(ListBackupsRequest::default())
+        .await;
+    let mut backups = response
+        .map(|it| it.into_inner().backups)
+        .unwrap_or_default();
+    backups.retain(|backup| backup.locked && !backup.scheduled);
+
+    if !backups.is_empty() {
+        let paths = Vec::from_iter(backups.into_iter().map(|backup| backup.path));
+        eprintln!(
+            "Warning: these backups still need the unlock key, so keep it.\n\
+             `swarmctl doctor` lists those of all managers.\n  {}",
             paths.join("\n  ")
         );
     }

@@ -206,6 +206,13 @@ pub enum ManagerRemedy {
                      backups to a safe place, or give them up with `rm -r {paths}`"
     )]
     ReplaceBackups { directory: Quoted, paths: String },
+    #[strum(to_string = "keep that key, or give up those backups with `rm -r {paths}` there")]
+    KeepOldKey { paths: String },
+    #[strum(
+        to_string = "copy the backup settings in /etc/swarmd/swarmd.toml, and the files that they \
+                     need, from manager {other}; then run `systemctl reload swarmd` there"
+    )]
+    CopyBackupSettings { other: String },
     #[strum(to_string = "repair the receiver, then run `swarmctl doctor --notify-test` there")]
     RepairReceiver,
     #[strum(

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{CLUSTER, Checks, MINUTE, format_duration};
+use crate::api::admin::BackupSchedule;
 use crate::api::findings::Severity::{Critical, Note, Warning};
 use crate::services::model::remedy::{ManagerRemedy, NodeRef, Quoted, Remedy};
 use crate::services::model::restore::PAUSED;
@@ -78,6 +79,16 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
         checks.add(Kind::BackupUnprotected, Warning, name, message, fix);
     }
 
+    if let Some(path) = backups.with_old_key.last() {
+        let message = match backups.with_old_key.len() {
+            1 => format!("the backup {path} on {name} needs an earlier unlock key"),
+            count => format!("{count} backups on {name} need an earlier unlock key"),
+        };
+        let paths = quote_all(&backups.with_old_key);
+        let fix = [ManagerRemedy::KeepOldKey { paths }];
+        checks.add(Kind::BackupOldKey, Note, name, message, fix);
+    }
+
     // The remedy for a stale backup would save a state that the operator has not accepted yet,
     // or that is wrong.
     if backups.paused || checks.facts.is_diverged(manager.status.raft_id) {
@@ -113,18 +124,61 @@ pub(super) fn check_backups(checks: &mut Checks<'_>, manager: &Manager) {
 
 /// Returns the remedy that makes a backup next to `newest`, and then gives up those at `paths`.
 fn replace_backups(newest: &str, paths: &[String]) -> ManagerRemedy {
-    let paths: Vec<String> = paths
-        .iter()
-        .map(|path| Quoted(path.clone()).to_string())
-        .collect();
     ManagerRemedy::ReplaceBackups {
         directory: Quoted(parent_of(Path::new(newest)).display().to_string()),
-        paths: paths.join(" "),
+        paths: quote_all(paths),
     }
 }
 
-/// Adds a note if the cluster would be lost with its managers' hosts. It is enough that one manager
-/// copies its backups elsewhere.
+fn quote_all(paths: &[String]) -> String {
+    let words = paths.iter().map(|path| Quoted(path.clone()).to_string());
+    Vec::from_iter(words).join(" ")
+}
+
+/// Reports a manager that lacks backup settings which another one has, as when `swarmd.toml` was
+/// forgotten on a new host.
+pub(super) fn check_backups_are_even(checks: &mut Checks<'_>, manager: &Manager) {
+    let Some(own) = &manager.status.backups else {
+        return;
+    };
+    let facts = checks.facts;
+    let name = facts.node_name(&manager.status.node_id);
+
+    // Returns the name of a manager whose scheduled backups have a property.
+    let other_with = |has: fn(&BackupSchedule) -> bool| {
+        let other = facts.managers().find(|other| {
+            let backups = other.status.backups.as_ref();
+            backups.is_some_and(|backups| backups.interval_seconds > 0 && has(backups))
+        });
+        other.map(|other| facts.node_name(&other.status.node_id).to_owned())
+    };
+
+    // The operator may have turned the schedule off on purpose.
+    if own.interval_seconds == 0 {
+        if let Some(other) = other_with(|_| true) {
+            let message = format!("manager {name} has no scheduled backups, unlike {other}");
+            let fix = [ManagerRemedy::CopyBackupSettings { other }];
+            checks.add(Kind::BackupOff, Note, name, message, fix);
+        }
+        return;
+    }
+
+    let sealing = other_with(|backups| backups.has_passphrase == Some(true));
+    let sealing = sealing.filter(|_| own.has_passphrase == Some(false));
+    let copying = other_with(|backups| backups.leaves_host).filter(|_| own.stays_on_host);
+    let (lack, other) = match (sealing, copying) {
+        (Some(other), Some(_)) => ("have no passphrase and stay on its host", other),
+        (Some(other), None) => ("have no passphrase", other),
+        (None, Some(other)) => ("stay on its host", other),
+        (None, None) => return,
+    };
+
+    let message = format!("the backups of manager {name} {lack}, unlike those of {other}");
+    let fix = [ManagerRemedy::CopyBackupSettings { other }];
+    checks.add(Kind::BackupUneven, Warning, name, message, fix);
+}
+
+/// Adds a note if the cluster would be lost with its managers' hosts.
 pub(super) fn check_backup_settings(checks: &mut Checks<'_>) {
     let facts = checks.facts;
     // A locked manager does not report its settings.

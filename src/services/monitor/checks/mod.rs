@@ -57,6 +57,7 @@ fn run_all(facts: &Facts) -> Checks<'_> {
         hosts::check_root_key(&mut checks, manager);
         hosts::check_erasure(&mut checks, manager);
         backups::check_backups(&mut checks, manager);
+        backups::check_backups_are_even(&mut checks, manager);
         hosts::check_monitoring_ports(&mut checks, manager);
         hosts::check_notifications(&mut checks, manager);
     }

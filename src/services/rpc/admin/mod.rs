@@ -2,6 +2,8 @@
 //!
 //! It is served only on the control socket. `Status` needs no quorum and does not wait for the raft
 //! thread, so it works during an outage.
+//!
+//! The `Backups` service, which all nodes may call, is here too.
 
 pub(crate) mod consistency;
 pub(crate) mod diagnostics;
@@ -17,11 +19,13 @@ use tonic::{Code, Request, Response, Status};
 use zeroize::Zeroizing;
 
 use crate::api::admin::admin_server::{Admin, AdminServer};
+use crate::api::admin::backups_server::{Backups as BackupsApi, BackupsServer};
 use crate::api::admin::create_backup_response::Event;
 use crate::api::admin::{
     BackupInfo, BackupProgress, BackupSchedule, CreateBackupRequest, CreateBackupResponse,
-    DataKeyRotation, ListBackupsRequest, ListBackupsResponse, RotateDataKeyRequest,
-    RotateDataKeyResponse, StatusRequest, StatusResponse, UnlockRequest, UnlockResponse,
+    DataKeyRotation, FindNewestBackupRequest, ListBackupsRequest, ListBackupsResponse,
+    NewestBackup, RotateDataKeyRequest, RotateDataKeyResponse, StatusRequest, StatusResponse,
+    UnlockRequest, UnlockResponse,
 };
 use crate::identity::Caller;
 use crate::raft::transport::handshake;
@@ -67,6 +71,10 @@ pub(crate) struct AdminService {
 impl AdminService {
     pub(crate) fn server(&self) -> AdminServer<AdminService> {
         AdminServer::new(self.clone())
+    }
+
+    pub(crate) fn backups_server(&self) -> BackupsServer<AdminService> {
+        BackupsServer::new(self.clone())
     }
 
     /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
@@ -240,6 +248,19 @@ impl Admin for AdminService {
     }
 }
 
+#[tonic::async_trait]
+impl BackupsApi for AdminService {
+    async fn find_newest_backup(
+        &self,
+        _: Request<FindNewestBackupRequest>,
+    ) -> Result<Response<NewestBackup>, Status> {
+        // The error names paths of this host, which are not for a worker.
+        let newest = self.backups.find_newest().await;
+        let newest = newest.map_err(|_| Status::unavailable("cannot list the backups"))?;
+        Ok(Response::new(newest))
+    }
+}
+
 /// Returns `None` for an empty field, which selects the configured backup directory.
 fn requested_directory(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
@@ -292,6 +313,7 @@ fn complete_backup_info(
         object_counts: manifest
             .map(|manifest| manifest.objects.clone())
             .unwrap_or_default(),
+        scheduled: false,
     }
 }
 
@@ -303,12 +325,10 @@ pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
             origin,
             manifest,
         } => {
-            return complete_backup_info(
-                &listed.path,
-                header,
-                origin.as_ref(),
-                manifest.as_deref(),
-            );
+            return BackupInfo {
+                scheduled: listed.is_scheduled,
+                ..complete_backup_info(&listed.path, header, origin.as_ref(), manifest.as_deref())
+            };
         }
         BackupStatus::Partial => ("partial", String::new()),
         BackupStatus::Unusable(reason) => ("unusable", reason.clone()),
@@ -320,6 +340,7 @@ pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
         reason,
         node_id: listed.name.node_id.clone(),
         created_unix_seconds: listed.name.started_at.as_second(),
+        scheduled: listed.is_scheduled,
         ..BackupInfo::default()
     }
 }
@@ -345,7 +366,10 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         error_unix_seconds,
         next_unix_seconds: state.next_unix_s.unwrap_or_default(),
         unprotected: existing.unprotected,
+        with_old_key: existing.with_old_key,
+        has_passphrase: Some(options.passphrase_file.is_some()),
         stays_on_host: existing.stays_on_host,
+        leaves_host: existing.leaves_host,
         mirror_error: state.mirror_error.unwrap_or_default(),
         pruned_for_space: writer.pruned_for_space,
         untidy_passphrase_file: writer.untidy_passphrase_file.unwrap_or_default(),

@@ -301,7 +301,7 @@ async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
         &mut ignore_progress(),
     )
     .unwrap();
-    prune(&directory, NODE, 1, DAY, &backup.path, &[], &[]).unwrap();
+    mark_scheduled(&backup.path).unwrap();
 
     assert!(backup.manifest.files.iter().all(FileEntry::is_needed));
     for file in files_below(&directory) {
@@ -700,7 +700,7 @@ async fn backups_at(directory: &Path, times: &[&str]) -> Vec<PathBuf> {
     let create = |time| {
         let path = directory.join(format!("backup-{NODE}-202001{time}0000-000"));
         fs::rename(back_up(&store, directory, None).unwrap().path, &path).unwrap();
-        fs::write(path.join(super::retention::SCHEDULED_FILE), "").unwrap();
+        fs::write(path.join(super::read::SCHEDULED_FILE), "").unwrap();
         path
     };
     times.iter().map(create).collect()
@@ -710,7 +710,7 @@ async fn backups_at(directory: &Path, times: &[&str]) -> Vec<PathBuf> {
 async fn prune_keeps_the_backups_of_an_operator() {
     let temp = tempfile::tempdir().unwrap();
     let all = backups_at(temp.path(), &["01T03", "02T03", "03T03"]).await;
-    fs::remove_file(all[0].join(super::retention::SCHEDULED_FILE)).unwrap();
+    fs::remove_file(all[0].join(super::read::SCHEDULED_FILE)).unwrap();
     let pruned = prune(temp.path(), NODE, 1, DAY, &all[2], &[], &[]).unwrap();
     assert_eq!(pruned, all[1..2]);
 }
@@ -733,7 +733,7 @@ async fn prune_removes_oldest_backups_of_the_node() {
     let other = temp.path().join("backup-node2-20200101T000000-000");
     fs::create_dir(&other).unwrap();
     fs::copy(completed[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
-    fs::write(other.join(super::retention::SCHEDULED_FILE), "").unwrap();
+    fs::write(other.join(super::read::SCHEDULED_FILE), "").unwrap();
     // A backup without a readable manifest must not stay for ever.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
     let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3], &[], &[]).unwrap();
@@ -766,7 +766,7 @@ async fn pruning_for_space_keeps_two_backups_that_verify() {
     let temp = tempfile::tempdir().unwrap();
     let times = ["01T03", "02T03", "03T03", "04T03", "05T03", "06T03"];
     let all = backups_at(temp.path(), &times).await;
-    fs::remove_file(all[0].join(super::retention::SCHEDULED_FILE)).unwrap();
+    fs::remove_file(all[0].join(super::read::SCHEDULED_FILE)).unwrap();
     flip_bit(&all[5].join("raft/db/1/CURRENT"));
     let free = |bytes, in_use: &[PathBuf]| {
         prune_for_space(

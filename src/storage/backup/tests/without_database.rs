@@ -5,7 +5,7 @@ use crate::storage::backup::cipher::{CHUNK_BYTES, Cipher};
 use crate::storage::backup::damaged::DamagedBackup;
 use crate::storage::backup::files::{Content, Writer};
 use crate::storage::backup::progress::ProgressMeter;
-use crate::storage::backup::retention::SCHEDULED_FILE;
+use crate::storage::backup::read::SCHEDULED_FILE;
 use crate::storage::db::ROCKSDB_VERSION;
 use crate::storage::dir::state_dir::RESTORE_STAGING;
 use crate::storage::testutil::FullDisk;

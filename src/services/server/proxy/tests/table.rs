@@ -27,6 +27,7 @@ fn access_of(path: &str) -> Access {
         Some("CA") if path.ends_with("/GetRootCACertificate") => Access::Anyone,
         Some("Dispatcher" | "ResourceAllocator" | "LogBroker") => Access::Nodes,
         _ if path.ends_with(".Nodes/WithdrawNode") => Access::Nodes,
+        _ if path.ends_with(".Backups/FindNewestBackup") => Access::Nodes,
         _ => Access::Managers,
     }
 }
