@@ -68,9 +68,15 @@ fn wait_scheduled(backups: &Path) -> PathBuf {
     })
 }
 
-fn schedule_flags(backups: &Path) -> [&str; 4] {
+fn schedule_flags(backups: &Path) -> [&str; 5] {
     let backups = backups.to_str().unwrap();
-    ["--backup-dir", backups, "--backup-interval", "24h"]
+    [
+        "--backup-dir",
+        backups,
+        "--backup-interval",
+        "24h",
+        "--backup-keep=50",
+    ]
 }
 
 /// Returns a leader with the secret and backups of its own, a second manager that backs up to
@@ -224,8 +230,19 @@ fn refused_demotion_and_lost_quorum_delete_nothing() {
     assert!(yields_secret(&scheduled, &[]));
 }
 
-/// Stops `node`, removes it from the cluster, and gives it a join token for its next start.
-fn remove_while_down(leader: &Swarmd, node: &mut Swarmd) {
+/// Kills `node`, removes it from the cluster, and gives it a join token for its next start. Returns
+/// the third manager that the quorum needs for that.
+fn remove_while_down(leader: &Swarmd, node: &mut Swarmd) -> Swarmd {
+    let third = start_joiner(leader, "manager", &[]);
+    wait_for("the third manager is a voter", TIMEOUT, || {
+        let status = third.ctl_json(&["cluster", "status"]);
+        let members = status["members"].as_array().into_iter().flatten();
+        let voters = members.filter(|member| member["learner"] != true);
+        (voters.count() == 3)
+            .then_some(())
+            .ok_or(status.to_string())
+    });
+
     let id = id_of(node);
     node.kill();
     leader.ctl(&["node", "demote", &id]);
@@ -233,14 +250,14 @@ fn remove_while_down(leader: &Swarmd, node: &mut Swarmd) {
         stdout(leader.ctl_output(&["node", "rm", "--force", &id]))
     });
     set_join_flags(node, leader, "worker");
+    third
 }
 
 #[test]
 fn manager_that_was_removed_while_down_deletes_its_backups() {
     let dir = tempfile::tempdir().unwrap();
     let (leader, mut second, scheduled) = start_two(dir.path());
-    let _third = start_joiner(&leader, "manager", &[]);
-    remove_while_down(&leader, &mut second);
+    let _third = remove_while_down(&leader, &mut second);
     assert!(yields_secret(&scheduled, &[]));
 
     second.start_and_wait_ready();
@@ -260,8 +277,7 @@ fn removed_manager_deletes_nothing_below_its_recorded_share() {
         return;
     };
     let (leader, mut second, scheduled) = start_two(&path);
-    let _third = start_joiner(&leader, "manager", &[]);
-    remove_while_down(&leader, &mut second);
+    let _third = remove_while_down(&leader, &mut second);
 
     drop(share);
     let mut copy = Command::new("cp");
@@ -269,6 +285,9 @@ fn removed_manager_deletes_nothing_below_its_recorded_share() {
     assert!(copy.status().unwrap().success());
     let before = children(&path);
 
+    second
+        .flags
+        .extend(schedule_flags(&path).map(str::to_owned));
     second.start_and_wait_ready();
     assert_eq!(children(&path), before);
     assert!(yields_secret(&scheduled, &[]));
@@ -427,7 +446,6 @@ fn restored_cluster_has_the_key_that_opened_its_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (mut node, from_before_autolock) = start_one(dir.path());
     let first = enable_autolock(std::slice::from_ref(&node));
-    let manual = back_up(&node);
     let scheduled = wait_for("a scheduled backup has the first key", TIMEOUT, || {
         let mut newest = children(dir.path());
         newest.retain(|path| is_scheduled(path));
@@ -436,6 +454,7 @@ fn restored_cluster_has_the_key_that_opened_its_backup() {
         let is_original = needs(&newest, Some(&first)) && !manifest.contains("locked_unix_s");
         is_original.then_some(newest).ok_or(manifest)
     });
+    let manual = back_up(&node);
 
     let second = fetch_unlock_key(&node, &["--rotate"]);
     wait_followed(&node, dir.path(), Some(&second));
@@ -504,10 +523,20 @@ fn kill_during_each_change_of_the_key(point: &str) {
 
 #[test]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
-fn kill_while_backups_change_their_key_leaves_each_restorable() {
-    for step in ["after_links", "before_exchange", "after_exchange"] {
-        kill_during_each_change_of_the_key(&format!("backup::{step}"));
-    }
+fn kill_before_the_new_key_is_written_leaves_each_backup_restorable() {
+    kill_during_each_change_of_the_key("backup::after_links");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn kill_before_the_exchange_leaves_each_backup_restorable() {
+    kill_during_each_change_of_the_key("backup::before_exchange");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn kill_after_the_exchange_leaves_each_backup_restorable() {
+    kill_during_each_change_of_the_key("backup::after_exchange");
 }
 
 #[test]
