@@ -152,7 +152,7 @@ pub fn write(
     )
 }
 
-/// Like [`write`], and calls `record` with the paths of the verified partial backup and of its final
+/// Like [`write()`], and calls `record` with the paths of the verified partial backup and of its final
 /// name, before the rename. Whatever `record` stores thus exists whenever the backup does.
 pub(crate) fn write_and_record(
     destination: &Destination<'_>,
