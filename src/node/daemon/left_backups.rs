@@ -1,9 +1,9 @@
 //! The warning about backups that a former manager still has.
 //!
 //! A confirmed demotion deletes the node's scheduled backups on its local disks, but no others, and
-//! not the cluster's last. An unencrypted backup holds the secrets, the CA key and the manager token,
-//! and workers are often less well guarded than managers. So `docker info` and the log name its
-//! directory.
+//! not the cluster's last. An unencrypted backup holds the secrets, the CA key and the manager
+//! token, and workers are often less well guarded than managers. So `docker info` and the log name
+//! its directory.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

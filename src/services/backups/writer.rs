@@ -279,7 +279,8 @@ impl Writer {
         self.command.as_ref().map(|command| command.submit(path))
     }
 
-    /// Notes a backup that is about to get its name in the state directory, for the next start. Blocks.
+    /// Notes a backup that is about to get its name in the state directory, for the next start.
+    /// Blocks.
     fn remember(&self, directory: &Path, path: &Path) -> Result<(), BackupError> {
         // If a stop has left this worker behind, the state directory may be another manager's.
         let _live = self.context.live()?;

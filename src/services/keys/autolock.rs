@@ -123,9 +123,9 @@ pub(crate) fn current_unlock_key(cluster: &Cluster) -> Option<UnlockKey> {
 /// Gives a restored cluster the unlock key that has opened its backup, or turns autolock off if the
 /// backup needed none. `kek` is that of the restored key file.
 ///
-/// The two differ if the backup has followed a later change of the key, which leaves its KEK without
-/// a version. The manager would otherwise return to the key in its store, which the operator may have
-/// discarded, and could not be unlocked after its next restart.
+/// The two differ if the backup has followed a later change of the key, which leaves its KEK
+/// without a version. The manager would otherwise return to the key in its store, which the
+/// operator may have discarded, and could not be unlocked after its next restart.
 pub(crate) fn keep_key_of_backup(tx: &mut Tx, kek: &Kek) -> Result<(), StoreError> {
     let Some(cluster) = default_cluster(&*tx)? else {
         return Ok(());

@@ -152,8 +152,8 @@ pub fn write(
     )
 }
 
-/// Like [`write()`], and calls `record` with the paths of the verified partial backup and of its final
-/// name, before the rename. Whatever `record` stores thus exists whenever the backup does.
+/// Like [`write()`], and calls `record` with the paths of the verified partial backup and of its
+/// final name, before the rename. Whatever `record` stores thus exists whenever the backup does.
 pub(crate) fn write_and_record(
     destination: &Destination<'_>,
     source: &SourceInfo,
@@ -488,9 +488,9 @@ fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
     Ok(false)
 }
 
-/// Verifies a checkpoint's table files. Returns its applied index, and a manifest that lists no files
-/// yet. The manifest's hashes only show that a backup is a faithful copy, and a copy of corrupt
-/// files would displace intact backups.
+/// Verifies a checkpoint's table files. Returns its applied index, and a manifest that lists no
+/// files yet. The manifest's hashes only show that a backup is a faithful copy, and a copy of
+/// corrupt files would displace intact backups.
 fn verify_checkpoint(
     source: &SourceInfo,
     database: &Path,

@@ -1,10 +1,10 @@
 //! The end of a former manager's scheduled backups.
 //!
-//! They hold every secret and the join tokens, and workers are often less well guarded than managers.
-//! But they may also be the cluster's last backups, so they go in two steps. [`delete_earlier`] keeps
-//! the newest one, and [`LastBackup::delete_if_redundant`] gives that up once a running manager has
-//! confirmed that it has a backup too. Two managers that are demoted together cannot rely on each
-//! other, because each asks only after it has stopped.
+//! They hold every secret and the join tokens, and workers are often less well guarded than
+//! managers. But they may also be the cluster's last backups, so they go in two steps.
+//! [`delete_earlier`] keeps the newest one, and [`LastBackup::delete_if_redundant`] gives that up
+//! once a running manager has confirmed that it has a backup too. Two managers that are demoted
+//! together cannot rely on each other, because each asks only after it has stopped.
 //!
 //! A failure is only logged, because it must not keep a node from being demoted.
 
