@@ -411,7 +411,9 @@ mod tests {
             let check = kind.check();
             let has_alert = alerts.contains(&format!("check=\"{check}\""));
             let is_note = kind.get_documentation().unwrap().starts_with("Note.");
-            assert!(has_alert || is_note, "{kind:?}");
+            // The metrics of a manager have only its own facts, so no alert can compare managers.
+            let needs_peers = matches!(kind, Kind::BackupUneven);
+            assert!(has_alert || is_note || needs_peers, "{kind:?}");
             match trial(kind) {
                 Run(file, name) => {
                     let text = function(&read(file), name).unwrap_or_default();

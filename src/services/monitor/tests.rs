@@ -1091,6 +1091,7 @@ fn manager_that_lacks_the_backup_settings_of_another_is_reported() {
         (&as_in_the_guide, &of_version_0_10, ""),
     ] {
         let (mut facts, mut peer) = (healthy(), healthy_peer());
+        facts.local.status.node_id = "m1".into();
         facts.local.status.backups = Some(own.clone());
         peer.status.backups = Some(other.clone());
         facts.peers.push(peer);
