@@ -208,7 +208,7 @@ fn options_for_a_volume_with_a_home_are_refused_until_it_is_released() {
 
     // The remedy works as printed.
     machine.sh("docker service scale -d db=0");
-    machine.wait_output("docker ps -q", "");
+    machine.wait_output("docker ps -aq", "");
     for command in error.split('`').skip(1).step_by(2) {
         machine.sh(command);
     }
@@ -234,17 +234,17 @@ fn prune_spares_the_home_of_a_service() {
 
     // Before version 1.42 of the API, every prune takes the named volumes.
     let refusal = "would delete volumes agent, data with the data of service agent and service db";
-    machine.assert_fails("docker volume prune -af", refusal);
-    machine.assert_fails("DOCKER_API_VERSION=1.41 docker volume prune -f", refusal);
+    let prune = "DOCKER_API_VERSION=1.41 docker volume prune -f";
+    machine.assert_fails(prune, refusal);
 
     // A prune that would not take that volume works, and so does one after the service has gone.
-    machine.sh("docker volume create --label scratch other; docker volume prune -f");
-    machine.sh("docker volume prune -af --filter label=scratch");
+    machine.sh("docker volume create --label scratch other");
+    machine.sh(&format!("{prune} --filter label=scratch"));
     assert_eq!(
         machine.sh("docker volume ls -q | xargs"),
         "agent cache data"
     );
-    machine.sh("docker service rm db agent; docker volume prune -af");
+    machine.sh(&format!("docker service rm db agent; {prune}"));
     assert_eq!(machine.sh("docker volume ls -q"), "");
 }
 

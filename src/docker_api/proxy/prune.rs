@@ -85,8 +85,8 @@ pub(super) async fn guard(
 
     let (names, services): (Vec<_>, BTreeSet<_>) = homes.into_iter().take(NAMED_MAX).unzip();
     let message = format!(
-        "cannot prune volumes: that would delete {} with the data of {}; prune without --all, and \
-         remove named volumes with `docker volume rm`",
+        "cannot prune volumes: that would delete {} with the data of {}; remove other volumes \
+         by name, with `docker volume rm`",
         describe_volumes(&names),
         Vec::from_iter(services.iter().map(|name| format!("service {name}"))).join(" and ")
     );

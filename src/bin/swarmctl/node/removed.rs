@@ -291,21 +291,17 @@ async fn transfer_volumes(
     from: &str,
     to: &Node,
 ) -> anyhow::Result<Vec<String>> {
-    let homes = crate::volume::homes_on(context, from)
-        .await?
-        .into_values()
-        .flatten();
-    let homes = Vec::from_iter(homes.collect::<BTreeSet<String>>());
+    let homes = crate::volume::homes_on(context, from).await?;
 
     // The managers cannot look at a worker, so there the operator's word counts.
     if !homes.is_empty() && pair::swarmd_id(to).is_none() && std::io::stdin().is_terminal() {
         let name = node_display_name(to);
-        note!("Node {name} must have these, or their services start empty:");
-        for home in &homes {
-            note!("  {}", describe_volumes(&[home]));
+        note!("Node {name} must have the data of each replica that you still need:");
+        for ((service, slot), volumes) in &homes {
+            note!("  {service}.{slot}: {}", describe_volumes(volumes));
         }
         ensure!(
-            prompt::ask("Does it have them all?")?,
+            prompt::ask("Does it have that data?")?,
             "nothing was changed; copy the data first"
         );
     }
@@ -330,7 +326,8 @@ async fn transfer_volumes(
             );
         }
     }
-    Ok(homes)
+    let names = BTreeSet::from_iter(homes.into_values().flatten());
+    Ok(Vec::from_iter(names))
 }
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {

@@ -350,7 +350,16 @@ impl State {
                     })
                 }
                 Target::Without { volume, node_ids } => {
-                    self.try_other_nodes(&volume, &node_ids, &requirements, &inputs)
+                    let ties = decision.ties().iter().filter(|id| !node_ids.contains(*id));
+                    let mut ties = ties.filter_map(|id| self.nodes.find(id));
+                    let tie = ties.find_map(|index| {
+                        let placement = try_node(&self.nodes, index, &service, &requirements);
+                        Some((index, placement.ok()?))
+                    });
+                    match tie {
+                        Some(tie) => Ok(tie),
+                        None => self.try_other_nodes(&volume, &node_ids, &requirements, &inputs),
+                    }
                 }
                 Target::None { reason, .. } => Err(reason),
                 Target::Any(ties) => {

@@ -24,11 +24,6 @@ pub use tasks::TaskRemedy;
 /// constraint that comes back could then move the service to a node without its data.
 pub(super) const IN_STACK_FILE: &str = ", and make the same change in its stack file";
 
-/// The ways to let two services run that seem to have one database.
-pub(crate) const SEPARATE_FILES: &str = "otherwise give the second server its own volume or directory, \
-    mount the data with :ro where it is only read, or label a program that is no server \
-    swarmmanager.volume-affinity=none";
-
 /// Number of down workers up to which they are more likely to be rebooting than to be gone for good.
 const REBOOTING_WORKERS_MAX: usize = 5;
 
@@ -587,12 +582,13 @@ impl Remedy {
             Remedy::RemoveEither {
                 services: [first, second],
             } => format!(
-                "if service {first} replaces service {second}, run `docker service rm {second}`; \
-                 {SEPARATE_FILES}"
+                "if one of the services {first} and {second} is no server, mount the data there with \
+                 :ro, or label it {AFFINITY_LABEL}=none; if {first} replaces {second}, run `docker \
+                 service rm {second}`; otherwise give {first} its own volume or directory"
             ),
             Remedy::NameVolume { target, is_global } => format!(
-                "save a dump of any data that it has, and give the volume a name, as in {}; if the \
-                 data may be lost, add the label {AFFINITY_LABEL}={}",
+                "save a dump of any data that it has, and mount a named volume at exactly that path, \
+                 as in {}; if the data may be lost, add the label {AFFINITY_LABEL}={}",
                 shell_word(&format!("data:{target}")),
                 if *is_global { "none" } else { "prefer" }
             ),

@@ -73,6 +73,14 @@ pub(crate) enum Decision {
 impl Decision {
     pub(crate) const ANYWHERE: Decision = Decision::Anywhere { ties: Vec::new() };
 
+    /// Returns the IDs of the nodes that have one of the task's volumes, if it may run anywhere.
+    pub(crate) fn ties(&self) -> &[String] {
+        match self {
+            Decision::Anywhere { ties } => ties,
+            _ => &[],
+        }
+    }
+
     /// Returns true if the task may start on the node.
     pub(crate) fn allows(&self, node: &str) -> bool {
         match self {
@@ -134,6 +142,8 @@ pub(super) struct NeighborHome {
     pub is_available: bool,
     /// Whether the service requires its data. A service that only prefers it accepts copies that differ.
     pub is_strict: bool,
+    /// Whether the service reads the same volumes as the replica, which may thus be its successor.
+    pub is_alike: bool,
     /// The nodes on which the service has left copies behind.
     pub left_node_ids: Vec<String>,
 }
@@ -391,9 +401,10 @@ fn follow(facts: &Facts<'_>, neighbors: &[Neighbor]) -> (Vec<Home>, Vec<String>)
                 continue;
             }
         };
+        let is_predecessor = writer > 0 || neighbor.home().is_some_and(|it| it.is_alike);
         let kind = match (facts.replica.writes(&neighbor.volume), is_named) {
             (true, true) => 0,
-            (true, false) if writer > 0 || !facts.replica.is_reader() => 1,
+            (true, false) if is_predecessor || !facts.replica.is_reader() => 1,
             (false, true) => 2,
             (true, false) => 3,
             (false, false) => 4,

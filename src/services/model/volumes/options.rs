@@ -54,8 +54,8 @@ pub(crate) fn obstacle(
             Found::Other(home) => format!(
                 "its data is in {home}, whose Engine would ignore the change, so a task on another \
                  node would start empty; give the volume a new name and copy the data there, or scale \
-                 its services to 0, run `docker rm $(docker ps -aqf volume={volume}); docker volume rm \
-                 {volume}` on that node, and then `swarmctl volume release --node {} {}`",
+                 its services to 0, run `docker ps -aqf volume={volume} | xargs -r docker rm; docker \
+                 volume rm {volume}` on that node, and then `swarmctl volume release --node {} {}`",
                 home.node_id,
                 shell_word(&home.volumes.concat()),
                 volume = shell_word(home.volumes.iter().find(|it| !is_directory(it)).map_or(name, |it| it)),

@@ -54,7 +54,7 @@ fn fixed_paths(spec: &ServiceSpec) -> Vec<String> {
             None => source.name(path.to_owned()),
         }
     };
-    let mounts = tracked_mounts(&DataUse::of(spec)).into_iter();
+    let mounts = tracked_mounts(&DataUse::of(spec).mounts).into_iter();
     let local = mounts.filter(|it| it.place == Place::Local);
     local.filter_map(|it| fixed_path(it.source)).collect()
 }

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use super::class::names::{NAME_BYTES_MAX, Scope, Source};
+use super::class::names::{NAME_BYTES_MAX, Scope, Source, WORK_MAX};
 use super::class::{Affinity, DataMount, DataUse, Database, Place, device_of};
 use crate::api::constraint::Constraint;
 use crate::api::naming::{STACK_LABEL, is_directory};
 use crate::api::task;
+use crate::api::template::{Context, Expander};
 use crate::api::types::service_spec::Mode;
-use crate::api::types::{Cluster, Service, ServiceSpec, Task, TaskSpec};
+use crate::api::types::{Cluster, ContainerSpec, Service, ServiceSpec, Task, TaskSpec};
 
 /// Maximum number of volumes that are tracked per task. Writable ones come first.
 pub(super) const VOLUMES_PER_TASK_MAX: usize = 16;
@@ -164,7 +165,7 @@ impl Replica {
 
     fn new(scope: Scope<'_>, spec: &TaskSpec) -> Option<Replica> {
         let data = DataUse::new(scope.service, spec);
-        let mounts = tracked_mounts(&data);
+        let mounts = tracked_mounts(&data.mounts);
         if mounts.is_empty() {
             return None;
         }
@@ -331,8 +332,8 @@ impl Replica {
 }
 
 /// Returns the mounts that can tie a task to a node, writable and local ones first.
-pub(super) fn tracked_mounts<'a>(data: &DataUse<'a>) -> Vec<DataMount<'a>> {
-    let mut mounts = data.mounts.clone();
+pub(super) fn tracked_mounts<'a>(mounts: &[DataMount<'a>]) -> Vec<DataMount<'a>> {
+    let mut mounts = mounts.to_vec();
     mounts.retain(|it| !it.is_cluster_volume() && (it.place == Place::Local || !it.mount.readonly));
     mounts.sort_by_key(|it| {
         let is_directory = matches!(it.source, Source::Directory(_));
@@ -340,6 +341,19 @@ pub(super) fn tracked_mounts<'a>(data: &DataUse<'a>) -> Vec<DataMount<'a>> {
     });
     mounts.truncate(VOLUMES_PER_TASK_MAX);
     mounts
+}
+
+/// Returns true if expanding the templates in the names of the tracked volumes exceeds the work limit.
+pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> bool {
+    let mounts = Vec::from_iter(container.mounts.iter().filter_map(DataMount::of));
+    let mut local = tracked_mounts(&mounts);
+    local.retain(|it| it.place == Place::Local);
+
+    let mut expander = Expander::new(context).with_budget(WORK_MAX);
+    let has_failed = local
+        .iter()
+        .any(|it| expander.expand(it.source.text()).is_err());
+    has_failed && expander.is_exhausted()
 }
 
 /// Returns true if the service's spec makes its tasks stateful.

@@ -1,7 +1,7 @@
 //! The analysis that finds out why a task is not running, and returns a [`Wait`].
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -363,7 +363,14 @@ impl<'a> Waits<'a> {
                 needs.volume = Some((home.volumes.join(" "), Some(home.node_id.clone())));
             }
             let vacated = old.filter(|_| needs.depends_on_usage() && is_refused(task));
-            *results = self.survey(task, &needs, vacated)?;
+            let taken = match decision {
+                Decision::Anywhere { .. } | Decision::Prefer(_) if task.node_id.is_empty() => {
+                    self.volumes.borrow().homes().taken_nodes(&task.id)
+                }
+                _ => None,
+            };
+            let taken = taken.map(|(_, node_ids)| node_ids).unwrap_or_default();
+            *results = self.survey(task, &needs, vacated, &taken)?;
 
             if let Some(survey) = results.as_ref().filter(|survey| survey.suitable == 0) {
                 // If the task is bound to one node, name the tasks that are in its way there.
@@ -393,7 +400,14 @@ impl<'a> Waits<'a> {
                     })?;
                 }
                 remedies.extend(placement::remedies(survey, task.spec(), only));
+                if !taken.is_empty() {
+                    let service = service.spec().annotations().name.clone();
+                    remedies.push(Remedy::SeparateSlots { service });
+                }
             }
+
+            // If every node is taken, only the scheduler's own error gives the cause.
+            results.take_if(|it| !taken.is_empty() && it.suitable == 0 && it.rejections.is_empty());
         }
 
         let may_fit = results.as_ref().is_none_or(|survey| survey.suitable > 0);
@@ -408,21 +422,24 @@ impl<'a> Waits<'a> {
     }
 
     /// Runs the placement filters. `vacated`, if given, is the predecessor whose resources the task
-    /// may use. The store is not read for a task that the scheduler has yet to try.
+    /// may use. The nodes that another database has `taken` are left out. The store is not read for a task
+    /// that the scheduler has yet to try.
     fn survey(
         &self,
         task: &Task,
         needs: &Requirements,
         vacated: Option<&Task>,
+        taken: &BTreeSet<String>,
     ) -> Result<Option<Survey>, StoreError> {
-        if vacated.is_none() {
+        if vacated.is_none() && (taken.is_empty() || !is_refused(task)) {
             let from_scheduler = self.scheduler.and_then(|survey| survey(task));
             if from_scheduler.is_some() || !is_refused(task) {
                 return Ok(from_scheduler);
             }
         }
 
-        let skip = |id: &str| !task.node_id.is_empty() && task.node_id != id;
+        let skip =
+            |id: &str| taken.contains(id) || (!task.node_id.is_empty() && task.node_id != id);
         let run = |nodes: &Nodes| Some(survey(nodes, &task.service_id, needs, skip));
         if needs.depends_on_usage() {
             Usage::examine(self.view, needs, vacated, |usage| Ok(run(usage.nodes())))

@@ -73,8 +73,8 @@ fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {
 
     if let Some(target) = &service.data.anonymous_database {
         let message = format!(
-            "service {name} has its database in a volume without a name, so each restart empties it, \
-             and its next deploy will be refused"
+            "service {name} has its database in a volume without a name at {target}, so each restart \
+             or drain empties it, and its next deploy will be refused"
         );
         let fix = [Remedy::name_volume(&service.service, target)];
         checks.add(Kind::DatabaseAnonymous, Warning, name, message, fix);

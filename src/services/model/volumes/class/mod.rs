@@ -15,7 +15,6 @@ use std::path::Path;
 use std::ptr;
 
 use crate::api::labels::AFFINITY_LABEL;
-use crate::api::template::{Context, Expander};
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -456,13 +455,4 @@ pub(crate) fn writes_to_mount(task: &Task) -> bool {
     };
     let mut mounts = data.mounts.iter();
     mounts.any(|it| it.is_written() || it.is_cluster_volume() || is_declared(it))
-}
-
-/// Returns true if expanding the templates in the names of the volumes exceeds the work limit.
-pub(crate) fn has_costly_names(container: &ContainerSpec, context: &Context) -> bool {
-    let mut expander = Expander::new(context).with_budget(names::WORK_MAX);
-    let mut mounts = container.mounts.iter().filter_map(DataMount::of);
-    let has_failed =
-        mounts.any(|it| it.place == Place::Local && expander.expand(it.source.text()).is_err());
-    has_failed && expander.is_exhausted()
 }

@@ -15,7 +15,7 @@ const PATH_BYTES_MAX: usize = 4096;
 
 /// The work budget for the templates in a task's volume names: about a thousand steps. The leader
 /// expands those names for every task, so their budget is far below that of other templates.
-pub(super) const WORK_MAX: usize = 64 * 1024;
+pub(crate) const WORK_MAX: usize = 64 * 1024;
 
 /// The expansion of a value that differs in each task. It makes a name invalid, because no
 /// replacement would find that volume.

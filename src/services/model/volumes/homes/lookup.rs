@@ -48,9 +48,12 @@ impl Homes {
     }
 
     /// Returns the nodes on which another replica has the files of a task's database, with the name of
-    /// the volume that holds them. A task that may choose its node keeps off these.
+    /// the volume that holds them. A task that may choose its node keeps off these. Returns `None` if no
+    /// other replica has those files, on a node or while it waits for one.
     pub(crate) fn taken_nodes(&self, task_id: &str) -> Option<(String, BTreeSet<String>)> {
         let (volume, others) = self.same_files(self.users.get(task_id)?)?;
+        let mut others = others.peekable();
+        others.peek()?;
         let node_ids = others.filter_map(|(_, other)| {
             let key = Key::new(volume, &other.replica.service, other.replica.slot);
             let home = self.entries.get(&key).and_then(|it| home_of(&it.copies));
@@ -60,7 +63,7 @@ impl Homes {
                 .or(home.map(|it| &it.node_id))
                 .cloned()
         });
-        Some((volume.to_owned(), BTreeSet::from_iter(node_ids))).filter(|(_, ids)| !ids.is_empty())
+        Some((volume.to_owned(), BTreeSet::from_iter(node_ids)))
     }
 
     /// Returns the volume with a task's database, and the tasks of other replicas that would have the

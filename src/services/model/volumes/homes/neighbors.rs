@@ -239,6 +239,7 @@ impl Homes {
                 home: Home::new(volume, &copy),
                 since: copy.since,
                 is_current,
+                is_alike: writer.is_some_and(|it| it.read_only == facts.replica.read_only),
                 is_strict: owner.is_some_and(|it| it.policy.affinity() == Affinity::Require),
                 is_offered: is_offered && volume == own && node.is_some(),
                 is_excluded: service != facts.replica.service

@@ -173,7 +173,9 @@ pub(super) fn former_node(
         && earlier.record.node_id != request.engine_id
     {
         let has_left = |node: Arc<Node>| {
-            !task::is_ready(&node) && pair::effective_role(&node) == NodeRole::Worker as i32
+            // A node counts as ready for some seconds more, but two hosts cannot have one address.
+            let is_gone = !task::is_ready(&node) || node.status().addr == request.advertised_ip;
+            is_gone && pair::effective_role(&node) == NodeRole::Worker as i32
         };
         if tx
             .get::<Node>(&earlier.record.node_id)?

@@ -13,7 +13,7 @@ use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::describe_volumes;
 use crate::api::types::{Annotations, Node, Service, ServiceSpec, Task};
 use crate::api::{constraint, pair, task};
-use crate::services::model::remedy::{Remedy, SEPARATE_FILES};
+use crate::services::model::remedy::Remedy;
 use crate::services::model::volumes::class::{Affinity, DataUse, image_name};
 use crate::services::model::volumes::loader::ByVolume;
 use crate::services::model::volumes::spec::{Policy, Replica};
@@ -104,7 +104,10 @@ pub(crate) fn check_new(
                     "a database on {}, which a second one would corrupt",
                     describe_volumes(&[&database.volume])
                 ),
-                SEPARATE_FILES.to_owned(),
+                format!(
+                    "otherwise give it its own volume or directory, mount the data with :ro if it is \
+                     only read, or label a program that is no server {AFFINITY_LABEL}=none"
+                ),
             ),
             None => (
                 format!(
@@ -128,8 +131,8 @@ pub(super) fn check_named(service: &Service) -> ControlResult<()> {
         return Ok(());
     };
     Err(ControlError::precondition(format!(
-        "cannot deploy service {}: its database is in a volume without a name, which each deploy \
-         replaces with an empty one; {}",
+        "cannot deploy service {}: its database is in a volume without a name at {target}, which \
+         each deploy replaces with an empty one; {}",
         service.spec().annotations().name,
         Remedy::name_volume(service, target)
     )))

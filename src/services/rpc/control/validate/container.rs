@@ -9,7 +9,7 @@ use crate::api::template::{self, Context, Expander, TemplateError, lookups};
 use crate::api::types::*;
 use crate::api::validate;
 use crate::services::model::variables::with_lookup;
-use crate::services::model::volumes::class::has_costly_names;
+use crate::services::model::volumes::spec::has_costly_names;
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 
 /// Minimum non-zero duration in a health check.
