@@ -6,7 +6,7 @@
 //!
 //! | Cause | Raft data | Identity |
 //! |---|---|---|
-//! | `init` has failed | Erased | Erased |
+//! | `init`, or the first start of a new cluster, has failed | Erased | Erased |
 //! | `join` has failed | Erased (*) | Erased (*) |
 //! | An unfinished join is given up | Erased (*) | Kept |
 //! | The raft group has removed the member | Quarantined if the disk was rolled back, erased if the join was unfinished, otherwise kept for one of the next two rows | Kept |

@@ -44,6 +44,8 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To get one, run `swarmctl cluster \
      tokens` or `swarmctl token create` on a manager.";
+const PORT_HINT: &str = "If Docker manages a swarm on this host, take it over with `swarmctl migrate`. \
+     Otherwise choose another address with --listen-addr.";
 
 fn main() -> ExitCode {
     swarm_manager::spawn::disable_core_dumps();
@@ -63,6 +65,9 @@ fn main() -> ExitCode {
         if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
             eprintln!("{TOKEN_HINT}");
             return ExitCode::from(EXIT_USAGE);
+        }
+        if let Some(NodeError::Listen(_)) = error.downcast_ref() {
+            eprintln!("{PORT_HINT}");
         }
         if matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_copy()) {
             return ExitCode::from(EXIT_USAGE);

@@ -649,6 +649,7 @@ impl Daemon {
         dir.settings().load();
         launch.settings.save(&dir)?;
 
+        let creates_cluster = !locked::has_node(&dir) && config.join_addr.is_none();
         let identity = cancel.run_until_cancelled(checked_identity(&config, &dir, recovery));
         let identity = identity.await.ok_or(NodeError::Interrupted)??;
         let started = Node::start_in(config, dir, identity.clone(), recovery, cancel.clone()).await;
@@ -662,6 +663,12 @@ impl Daemon {
             && launch.withdraw(&security).await
         {
             disposal::give_up(&self.state_dir, Cause::FailedJoin)?;
+        }
+
+        // Likewise undo a new cluster that has never run, as when Docker's manager has the port.
+        // Its certificates would keep this host from joining or migrating.
+        if started.is_err() && creates_cluster && !self.state_dir.has_raft_data() {
+            disposal::give_up(&self.state_dir, Cause::FailedInit)?;
         }
         Ok(started?)
     }

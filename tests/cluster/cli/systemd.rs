@@ -193,6 +193,24 @@ fn check_config_changes_nothing() {
 }
 
 #[test]
+fn failed_first_start_leaves_no_cluster_behind() {
+    let manager = Swarmd::start(&[]);
+    let mut node = Swarmd::prepare(&[]);
+    let taken = std::net::TcpListener::bind(node.remote()).unwrap();
+    let error = crate::harness::failure_stderr(&node.command().output().unwrap());
+    for part in ["address already in use", "`swarmctl migrate`"] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert!(!node.state_dir().join("certificates").exists());
+
+    drop(taken);
+    crate::recovery::mistakes::set_join_flags(&mut node, &manager, "manager");
+    node.start_and_wait_ready();
+    let cluster_id = |node: &Swarmd| node.ctl_json(&["cluster", "status"])["clusterId"].clone();
+    assert_eq!(cluster_id(&node), cluster_id(&manager));
+}
+
+#[test]
 fn check_config_refuses_a_missing_backup_passphrase() {
     let node = Swarmd::prepare(&[
         "--check-config",
