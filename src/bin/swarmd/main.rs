@@ -139,7 +139,10 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     let request = cli.node.force_new_cluster.then_some(RecoveryRequest::Flag);
     let configs = settings::load(cli.node, cli.backups, cli.keys.autolock);
     if cli.check_config {
-        let checked = configs.and_then(|(_, config)| settings::check_optional_files(&config));
+        let checked = configs.and_then(|(_, config)| {
+            settings::check_join_token(&config)?;
+            settings::check_optional_files(&config)
+        });
         return Ok(checked.map_or_else(usage_error, |()| ExitCode::SUCCESS));
     }
     let (mut daemon, mut config) = configs?;

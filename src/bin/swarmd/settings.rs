@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 
 use crate::args::{BackupFlags, GossipMode, NodeFlags};
 use swarm_manager::docker_api::{ListenAddress, ListenerSetting};
-use swarm_manager::identity::CaPassphrases;
+use swarm_manager::identity::{CaPassphrases, JoinToken};
 use swarm_manager::manager::PlanOptions;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, DaemonConfig};
@@ -41,6 +41,14 @@ pub fn load(
     node.keys.autolock = autolock;
     node.keys.ca_passphrases = CaPassphrases::from_env()?.into();
     Ok((daemon, node))
+}
+
+/// Checks the join token, which a start reads only once it has locked the state directory.
+pub fn check_join_token(config: &NodeConfig) -> anyhow::Result<()> {
+    if let Some(token) = &config.join_token {
+        JoinToken::parse(token).context("cannot use --join-token")?;
+    }
+    Ok(())
 }
 
 /// Checks the files that only backups need. A reload refuses a mistyped name, but a start must not
@@ -144,7 +152,8 @@ pub fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         executor: flags.executor,
         state_dir: flags.state_dir,
         join_addr: flags.join_addr,
-        join_token: flags.join_token,
+        // A token that was pasted, or comes from a file with CRLF, ends with white space.
+        join_token: flags.join_token.map(|token| token.trim().to_owned()),
         hostname: flags.hostname.or(paired_hostname),
         advertise_remote: flags.advertise_addr,
         control_socket: flags.listen_control_api,

@@ -211,6 +211,36 @@ fn failed_first_start_leaves_no_cluster_behind() {
 }
 
 #[test]
+fn check_config_and_a_start_agree_on_the_join_token() {
+    let manager = Swarmd::start(&[]);
+    let (addr, token) = (manager.remote(), manager.token("worker"));
+    let check = |token: &str| {
+        let flags = [
+            "--check-config",
+            "--join-addr",
+            &addr,
+            "--join-token",
+            token,
+        ];
+        Swarmd::prepare(&flags)
+            .command()
+            .output()
+            .unwrap()
+            .status
+            .code()
+    };
+    assert_eq!(check(&token[..token.len() - 1]), Some(2));
+
+    let pasted = format!(" {token}\r");
+    assert_eq!(check(&pasted), Some(0));
+    let _worker = Swarmd::start(&["--join-addr", &addr, "--join-token", &pasted]);
+    assert_eq!(
+        manager.ctl_json(&["node", "ls"]).as_array().unwrap().len(),
+        2
+    );
+}
+
+#[test]
 fn check_config_refuses_a_missing_backup_passphrase() {
     let node = Swarmd::prepare(&[
         "--check-config",
