@@ -11,11 +11,43 @@ use serde_json::{Value, json};
 use swarm_manager::api::image_ref::{ImageRef, server_address};
 use swarm_manager::storage::external::text;
 
+/// A variable with the content of a `config.json`, as CI systems set it.
+const CONFIG_VARIABLE: &str = "DOCKER_AUTH_CONFIG";
+
 /// Returns the credentials for an image's registry, encoded as Engines expect them.
 pub fn credentials(image: &str) -> Result<Option<String>> {
     let domain = ImageRef::parse(image)?.domain;
     let server = server_address(&domain);
 
+    // As for the docker CLI, the variable wins for the registries that it lists.
+    let config = std::env::var(CONFIG_VARIABLE).unwrap_or_default();
+    let found = match find_in_variable(&config, server)? {
+        Some(auth) => Some(auth),
+        None => find_in_file(server)?,
+    };
+
+    Ok(found.map(|mut auth| {
+        auth["serveraddress"] = server.into();
+        BASE64URL.encode(auth.to_string().as_bytes())
+    }))
+}
+
+/// Searches the logins in `config`. A credential helper that it names is not run.
+fn find_in_variable(config: &str, server: &str) -> Result<Option<Value>> {
+    if config.trim().is_empty() {
+        return Ok(None);
+    }
+
+    let find = || {
+        let config: Value = serde_json::from_str(config)?;
+        find_credentials(&json!({ "auths": config["auths"] }).to_string(), server)
+    };
+    find().with_context(|| {
+        format!("cannot read the credentials for {server} from ${CONFIG_VARIABLE}")
+    })
+}
+
+fn find_in_file(server: &str) -> Result<Option<Value>> {
     let default_dir = || std::env::home_dir().unwrap_or_default().join(".docker");
     let dir = std::env::var_os("DOCKER_CONFIG").map_or_else(default_dir, PathBuf::from);
     let path = dir.join("config.json");
@@ -30,12 +62,7 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
         result => result.with_context(error_context)?,
     };
 
-    Ok(find_credentials(&config, server)
-        .with_context(error_context)?
-        .map(|mut auth| {
-            auth["serveraddress"] = server.into();
-            BASE64URL.encode(auth.to_string().as_bytes())
-        }))
+    find_credentials(&config, server).with_context(error_context)
 }
 
 fn find_credentials(config: &str, server: &str) -> Result<Option<Value>> {
@@ -106,6 +133,20 @@ mod tests {
                 assert_eq!(find_credentials(&config, "registry.example").unwrap(), None);
             }
         }
+    }
+
+    #[test]
+    fn variable_has_logins_only_for_the_registries_that_it_lists() {
+        let auths = json!({ SERVER: { "auth": "YWRhOnB3" } });
+        let config = json!({ "credsStore": "absent", "auths": auths }).to_string();
+        let expected = json!({ "username": "ada", "password": "pw" });
+        assert_eq!(find_in_variable(&config, SERVER).unwrap(), Some(expected));
+        for (config, server) in [(&*config, "other.example"), ("{}", SERVER), ("", SERVER)] {
+            assert_eq!(find_in_variable(config, server).unwrap(), None);
+        }
+
+        let error = find_in_variable("{", SERVER).unwrap_err().to_string();
+        assert!(error.ends_with("$DOCKER_AUTH_CONFIG"), "{error}");
     }
 
     #[test]
