@@ -229,3 +229,19 @@ fn purge_of_an_updated_service_erases_its_previous_spec_and_old_tasks() {
     node.ctl(&["service", "scale", "web=2"]);
     assert_erased_on(&mut node);
 }
+
+#[test]
+fn purge_of_a_rotated_secret_erases_the_version_that_a_rollback_would_need() {
+    let mut node = Swarmd::start(&["--executor=sim"]);
+    let path = node.dir.path().join("value");
+    let file = path.to_str().unwrap();
+    std::fs::write(file, VALUE).unwrap();
+    node.ctl(&["secret", "create", "key", file]);
+    let create = "service create --name=web --secret=key --update-monitor=100ms web:1";
+    node.ctl(&Vec::from_iter(create.split(' ')));
+
+    std::fs::write(file, "new").unwrap();
+    node.ctl(&["secret", "rotate", "key", file]);
+    node.ctl(&["history", "purge", "key"]);
+    assert_erased_on(&mut node);
+}

@@ -19,9 +19,9 @@ use crate::services::model::rollout::outdated::differs_on_any_node;
 use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::tasks::lifecycle::SlotKey;
 use crate::services::model::workload::{Phase, Workload, is_stale_iteration};
-use crate::services::rpc::control::versions::purge_hidden;
+use crate::services::rpc::control::versions::purge_old_versions;
 use crate::services::rpc::control::{ControlResult, ControlService};
-use crate::storage::{By, Query, ReadTx, Source as _, Store, StoreError, Table, Tx};
+use crate::storage::{Batch, By, Query, ReadTx, Source as _, Store, StoreError, Table, Tx};
 
 impl ControlService {
     pub(super) async fn purge(&self, object: String) -> ControlResult<PurgeHistoryResponse> {
@@ -39,7 +39,7 @@ struct Past {
     /// The object's table. Without a history, a bare name may belong to any of several.
     tables: Vec<Table>,
     newest: Option<HistoryRecord>,
-    /// The IDs of the history's rows, in the order of their deletion. The newest record is the
+    /// The IDs of the history's records, in the order of their deletion. The newest record is the
     /// last, so that a repeated purge finds the same object.
     row_ids: Vec<String>,
     still_exists: bool,
@@ -47,6 +47,8 @@ struct Past {
     removed_services: BTreeMap<String, String>,
     /// The service and its release job, if they can do without their earlier specs.
     settled_services: Vec<Arc<Service>>,
+    /// The release job of a command that only an earlier spec had.
+    former_job: Option<Arc<Service>>,
     old_task_ids: Vec<String>,
     uses_earlier_spec: bool,
 }
@@ -61,10 +63,8 @@ impl Past {
 
         let mut row_ids = Vec::new();
         for kind in &kinds {
-            for part in [Part::Changes, Part::Data] {
-                let prefix = id_prefix(view, part, kind, name)?;
-                row_ids.extend(view.record_ids(Query::history(prefix))?);
-            }
+            let prefix = id_prefix(view, Part::Changes, kind, name)?;
+            row_ids.extend(view.record_ids(Query::history(prefix))?);
         }
         row_ids.reverse();
 
@@ -98,7 +98,8 @@ impl Past {
     /// Adds the previous spec and the old tasks of a service that exists.
     fn add_earlier_specs(&mut self, view: &ReadTx, owner: Arc<Service>) -> Result<(), StoreError> {
         self.still_exists = true;
-        let job = job_of(view, &owner)?;
+        let mut job = job_of(view, &owner)?;
+        let former_job = job.take_if(|_| release::command(owner.spec()).is_none());
         for service in std::iter::once(owner).chain(job) {
             let tasks = view.find::<Task>(By::ServiceId(service.id.clone()))?;
             let Some(ids) = dispensable_task_ids(&service, &tasks) else {
@@ -108,6 +109,16 @@ impl Past {
             self.old_task_ids.extend(ids);
             self.settled_services.push(service);
         }
+
+        // A command that still runs must end first.
+        if let Some(job) = former_job {
+            let tasks = view.find::<Task>(By::ServiceId(job.id.clone()))?;
+            if tasks.iter().all(|task| task::has_stopped(task)) {
+                self.former_job = Some(job);
+            } else {
+                self.uses_earlier_spec = true;
+            }
+        }
         Ok(())
     }
 
@@ -116,9 +127,11 @@ impl Past {
         store: &Store,
         author: HistoryRecord,
     ) -> Result<PurgeHistoryResponse, StoreError> {
+        let mut row_ids = store.view(|view| self.data_row_ids(view))?;
+        row_ids.extend_from_slice(&self.row_ids);
+
         let mut batch = store.batch();
         let mut response = batch.update(|tx| self.begin(tx, &author)).await?;
-
         for id in &self.old_task_ids {
             let delete = |tx: &mut Tx| {
                 if let Some(task) = tx.get::<Task>(id)? {
@@ -128,18 +141,26 @@ impl Past {
             };
             batch.update(delete).await?;
         }
-        for id in &self.row_ids {
-            let delete = |tx: &mut Tx| {
-                tx.delete_record::<HistoryRecord>(id)?;
-                erasure::request(tx)
-            };
-            batch.update(delete).await?;
-        }
-        batch.commit().await?;
+        delete_rows(batch, &row_ids).await?;
+
+        // An old version may have been moved into the history just before the first transaction.
+        let late_ids = store.view(|view| self.data_row_ids(view))?;
+        delete_rows(store.batch(), &late_ids).await?;
+        response.erased_records = (row_ids.len() + late_ids.len()) as u64;
 
         let duty = store.view(erasure::Duty::read)?;
         response.erasure_version = duty.map_or(0, |duty| duty.version);
         Ok(response)
+    }
+
+    /// Returns the IDs of the history's copies of a secret's or config's data.
+    fn data_row_ids(&self, view: &ReadTx) -> Result<Vec<String>, StoreError> {
+        let mut ids = Vec::new();
+        for table in &self.tables {
+            let prefix = id_prefix(view, Part::Data, table.name(), &self.name)?;
+            ids.extend(view.record_ids(Query::history(prefix))?);
+        }
+        Ok(ids)
     }
 
     /// Records the purge, and deletes the specs and values that were kept for a rollback.
@@ -149,22 +170,33 @@ impl Past {
         author: &HistoryRecord,
     ) -> Result<PurgeHistoryResponse, StoreError> {
         let mut response = PurgeHistoryResponse {
-            erased_records: self.row_ids.len() as u64,
             still_exists: self.still_exists,
             uses_earlier_spec: self.uses_earlier_spec,
-            removed_services: self.removed_services.values().cloned().collect(),
-            erasure_version: 0,
+            ..PurgeHistoryResponse::default()
         };
 
         if self.tables.contains(&Table::Secret) {
-            response.still_exists |= purge_hidden::<Secret>(tx, &self.name)?;
+            response.still_exists |= purge_old_versions::<Secret>(tx, &self.name)?;
         }
         if self.tables.contains(&Table::Config) {
-            response.still_exists |= purge_hidden::<Config>(tx, &self.name)?;
+            response.still_exists |= purge_old_versions::<Config>(tx, &self.name)?;
         }
         for settled in &self.settled_services {
             response.uses_earlier_spec |= !drop_previous_spec(tx, settled)?;
         }
+
+        let mut removed = self.removed_services.clone();
+        if let Some(job) = self
+            .former_job
+            .as_ref()
+            .filter(|_| !response.uses_earlier_spec)
+        {
+            if tx.exists::<Service>(&job.id)? {
+                tx.delete::<Service>(&job.id)?;
+            }
+            removed.insert(job.id.clone(), job.spec().annotations().name.clone());
+        }
+        response.removed_services = removed.values().cloned().collect();
 
         if let Some(newest) = &self.newest {
             let purge = HistoryRecord {
@@ -176,9 +208,21 @@ impl Past {
             };
             history::append(tx, purge)?;
         }
-        erasure::request_with_tasks(tx, self.removed_services.clone())?;
+        erasure::request_with_tasks(tx, removed)?;
         Ok(response)
     }
+}
+
+/// Adds the deletion of rows of the history to `batch`, and commits it.
+async fn delete_rows(mut batch: Batch, ids: &[String]) -> Result<(), StoreError> {
+    for id in ids {
+        let delete = |tx: &mut Tx| {
+            tx.delete_record::<HistoryRecord>(id)?;
+            erasure::request(tx)
+        };
+        batch.update(delete).await?;
+    }
+    batch.commit().await
 }
 
 /// Finds the removed services that had the name `name`, or ran its release command, and that still

@@ -22,7 +22,7 @@ use crate::api::ids;
 use crate::api::labels::{IMMUTABLE_STACK_DATA_LABEL, is_true};
 use crate::api::naming::STACK_LABEL;
 use crate::api::task::data_references;
-use crate::api::types::{Annotations, Cluster, Secret, Service, Version};
+use crate::api::types::{Annotations, Cluster, Secret, Service, Version, Volume};
 use crate::api::versions::{FORMER_NAME_INDEX, former_name, is_hidden, mark_hidden, mark_old};
 use crate::services::model::registries::login_registry;
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
@@ -211,14 +211,20 @@ fn check_unused<T: Versioned>(tx: &Tx, name: &str, versions: &[Arc<T>]) -> Contr
     )))
 }
 
-/// Deletes the hidden versions of `name`, although a rollback needs them. Returns whether one
-/// remains, because a rollback has brought it back into use.
-pub(super) fn purge_hidden<T: Versioned>(tx: &mut Tx, name: &str) -> Result<bool, StoreError> {
-    let mut hidden = old_versions::<T>(&*tx, name)?;
-    hidden.retain(|old| is_removed(&**old));
+/// Deletes the removed and the replaced versions of `name`, although a rollback needs them. Returns
+/// whether one remains, because the current spec of a service, or a cluster volume, uses it.
+pub(super) fn purge_old_versions<T: Versioned>(
+    tx: &mut Tx,
+    name: &str,
+) -> Result<bool, StoreError> {
+    let volumes = tx.find::<Volume>(By::All)?;
+    let listed = volumes.iter().flat_map(|volume| &volume.spec().secrets);
+    let listed = BTreeSet::from_iter(listed.map(|listed| listed.secret.as_str()));
+
     let mut is_in_use = false;
-    for version in hidden {
-        if tx.count::<Service>((T::REFERENCED_BY)(version.id().to_owned()))? == 0 {
+    for version in old_versions::<T>(&*tx, name)? {
+        let users = tx.count::<Service>((T::REFERENCED_BY)(version.id().to_owned()))?;
+        if users == 0 && !listed.contains(version.id()) {
             tx.delete::<T>(version.id())?;
         } else {
             is_in_use = true;
