@@ -157,7 +157,7 @@ fn restore_link(tx: &mut Tx, swarmd: &mut Node) -> ControlResult<()> {
 /// Otherwise records the Engine's daemon.
 ///
 /// After a leave, the host no longer knows that node, so it is found by the daemon's ID. Hosts that were
-/// cloned from one disk have the same ID, so that must be unambiguous, and the node must have left.
+/// cloned from one disk have the same ID, so among those the address decides.
 pub(super) fn former_node(
     tx: &mut Tx,
     request: &PairEngineRequest,
@@ -166,22 +166,23 @@ pub(super) fn former_node(
         return Ok(Some(request.former_engine_id.clone()));
     }
 
-    if request.activate
-        && let [earlier] = tx
-            .find_records(Query::of_daemon(&request.daemon_id))?
-            .as_slice()
-        && earlier.record.node_id != request.engine_id
-    {
-        let has_left = |node: Arc<Node>| {
+    if request.activate {
+        let earlier = tx.find_records(Query::of_daemon(&request.daemon_id))?;
+        let is_unique = earlier.len() == 1;
+        let mut left = Vec::new();
+        for EngineHost { node_id, .. } in earlier.into_iter().map(|it| it.record) {
             // A node counts as ready for some seconds more, but two hosts cannot have one address.
-            let is_gone = !task::is_ready(&node) || node.status().addr == request.advertised_ip;
-            is_gone && pair::effective_role(&node) == NodeRole::Worker as i32
-        };
-        if tx
-            .get::<Node>(&earlier.record.node_id)?
-            .is_none_or(has_left)
-        {
-            return Ok(Some(earlier.record.node_id.clone()));
+            let has_left = tx.get::<Node>(&node_id)?.map_or(is_unique, |node| {
+                let has_address = node.status().addr == request.advertised_ip;
+                pair::effective_role(&node) == NodeRole::Worker as i32
+                    && (has_address || (is_unique && !task::is_ready(&node)))
+            });
+            if has_left && node_id != request.engine_id {
+                left.push(node_id);
+            }
+        }
+        if left.len() == 1 {
+            return Ok(left.pop());
         }
     }
     record_daemon(tx, &request.engine_id, &request.daemon_id)?;

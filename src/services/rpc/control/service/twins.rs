@@ -97,8 +97,9 @@ pub(crate) fn check_new(
             continue;
         }
 
+        let database = old.replica.database(&old.policy).filter(|_| is_database);
         let old = &old.replica.service;
-        let (fault, alternative) = match new.replica.database(&new.policy).filter(|_| is_database) {
+        let (fault, alternative) = match database {
             Some(database) => (
                 format!(
                     "a database on {}, which a second one would corrupt",
