@@ -48,6 +48,7 @@ pub(crate) fn obstacle(
     });
 
     for (name, new) in changed.into_iter().take(VOLUMES_PER_TASK_MAX) {
+        let is_recorded = stored::policy(source, service)?.is_recorded();
         let old = before.get(name).copied();
         let remedy = match find_copy(source, service, new, old)? {
             Found::Same => continue,
@@ -60,9 +61,9 @@ pub(crate) fn obstacle(
                 shell_word(&home.volumes.concat()),
                 volume = shell_word(home.volumes.iter().find(|it| !is_directory(it)).map_or(name, |it| it)),
             ),
-            // The records show each node that has a local volume, so its old device is gone.
-            Found::Nothing if old.is_none_or(|old| is_local(old)) && stored::policy(source, service)?.is_recorded() => continue,
             Found::Nothing if old.is_none() => continue,
+            // The records show each node that has a local volume, so its old device is gone.
+            Found::Nothing if old.is_some_and(is_local) && is_recorded => continue,
             Found::Nothing => "a node that has the volume would ignore the change, so tasks on different \
                 nodes would use different files; give the volume a new name, or remove the service, \
                 remove the volume on each node, and deploy again"
