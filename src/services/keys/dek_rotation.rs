@@ -136,8 +136,9 @@ impl DekRotator {
 
 impl Shared {
     fn run(&self, store: &Store, raft: &Handle) {
+        let mut first_duty = None;
         while !self.stop.is_cancelled() {
-            let result = self.step(store, raft);
+            let result = self.step(store, raft, &mut first_duty);
             *self.error.lock() = result.as_ref().err().cloned();
             match result {
                 Ok(pause) => thread::park_timeout(pause),
@@ -153,7 +154,15 @@ impl Shared {
     }
 
     /// Erases or rotates if that is due. Returns the time until the next check.
-    fn step(&self, store: &Store, raft: &Handle) -> Result<Duration, RotationError> {
+    ///
+    /// `first_duty` is the duty as an unfinished erasure first read it. A retry drops no later entries
+    /// than that, or a peer that is catching up would need one snapshot after another.
+    fn step(
+        &self,
+        store: &Store,
+        raft: &Handle,
+        first_duty: &mut Option<Duty>,
+    ) -> Result<Duration, RotationError> {
         // An unreadable request must not block other rotations. The status reports it.
         let duty = store.view(Duty::read).ok().flatten();
         let keys = self.keys.deks();
@@ -162,7 +171,9 @@ impl Shared {
         let has_old_entries = |duty: &Duty| (1..=duty.version).contains(&raft.status().first);
         match duty {
             Some(duty) if !duty.is_done(&keys) || has_old_entries(&duty) => {
-                self.erase(&duty, store, raft)?;
+                first_duty.take_if(|first| first.mark() != duty.mark());
+                self.erase(first_duty.get_or_insert(duty), store, raft)?;
+                *first_duty = None;
             }
             _ if keys.rotation_due() => self.rotate(store, raft)?,
             Some(duty) if !duty.awaited_services.is_empty() => return Ok(TASKS_POLL_INTERVAL),
