@@ -38,6 +38,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 const OLD_KEY_RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval for noticing new ones, as in a directory that was mounted late.
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
+/// The time after which a failed change of the backups' key is repeated, as on a full disk.
+const KEY_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The part of the backup status that describes existing backups.
 #[derive(Debug, Clone, Default)]
@@ -409,13 +411,15 @@ impl Directory {
         in_use: impl Fn() -> Vec<PathBuf> + Clone + Send + 'static,
     ) {
         let mut finished_for = None;
+        let mut retry_at: Option<Instant> = None;
         loop {
             // Each new backup starts another round. It may have been begun before the key changed,
             // or be on a disk that was mounted late.
             let kek = self.context.parts.security.key_file().kek();
             let subject = Some((kek.clone(), self.newest(), self.is_listed()));
-            if finished_for != subject {
+            if finished_for != subject || retry_at.is_some_and(|at| at <= Instant::now()) {
                 let outcome = self.run_key_round(&kek, in_use.clone()).await;
+                retry_at = (outcome != Outcome::Done).then(|| Instant::now() + KEY_RETRY_INTERVAL);
                 if outcome != Outcome::Postponed {
                     finished_for = subject;
                 }

@@ -64,6 +64,8 @@ pub use stopped::{OfflineBackupOptions, back_up_stopped, require_mounted};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for noticing, during a stop, that the store was released.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(10);
+/// The time by which a scheduled backup may be overdue, and its manager still count as current.
+const LATE_BACKUP_MAX: Duration = Duration::from_secs(600);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
 /// The backup settings of a manager.
@@ -290,10 +292,19 @@ impl Backups {
                 && !state.directory.damaged.contains(&backup.path)
         });
 
-        let is_held_up = state.error.is_some() || self.is_paused() || self.is_outdated();
+        let created_unix_seconds = newest.map_or(0, |backup| backup.name.started_at.as_second());
+        let age = Duration::from_secs((unix_now() - created_unix_seconds).max(0).unsigned_abs());
+        let interval = self.options().interval;
+        let is_recent = interval.is_some_and(|it| age <= it.saturating_add(LATE_BACKUP_MAX));
+
+        // The error is not stored, and a backup that lacks room is not even tried.
+        let is_held_up = state.error.is_some()
+            || self.is_paused()
+            || self.is_outdated()
+            || self.directory.is_deploy_due();
         Ok(NewestBackup {
-            created_unix_seconds: newest.map_or(0, |backup| backup.name.started_at.as_second()),
-            is_kept_current: self.options().interval.is_some() && !is_held_up,
+            created_unix_seconds,
+            is_kept_current: is_recent && !is_held_up,
         })
     }
 

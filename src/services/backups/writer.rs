@@ -288,7 +288,8 @@ impl Writer {
         if let Some(command) = &self.command {
             command.remember(path);
         }
-        directories::remember(&self.context.parts.state_dir, directory);
+        let is_own = self.context.options().directory.as_deref() == Some(directory);
+        directories::remember(&self.context.parts.state_dir, directory, is_own);
         Ok(())
     }
 

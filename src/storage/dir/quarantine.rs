@@ -188,6 +188,7 @@ pub(crate) fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     Marker::Aborted.clear(dir)?;
     Marker::BackupCommand.clear(dir)?;
     Marker::BackupDirectories.clear(dir)?;
+    Marker::OwnBackupDirectories.clear(dir)?;
     Marker::BackupMirror.clear(dir)?;
     Marker::EarlierUnlockKeys.clear(dir)?;
     Marker::SealBackups.clear(dir)?;
@@ -516,6 +517,7 @@ mod tests {
             Marker::Aborted,
             Marker::BackupCommand,
             Marker::BackupDirectories,
+            Marker::OwnBackupDirectories,
             Marker::BackupMirror,
             Marker::SealBackups,
             Marker::Fence,

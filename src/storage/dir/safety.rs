@@ -21,6 +21,8 @@ pub enum Marker {
     BackupCommand,
     /// The directories that backups were written to, one per line.
     BackupDirectories,
+    /// Those of the directories that were the `backup-dir`, one per line.
+    OwnBackupDirectories,
     /// The swarm directory of the paired Engine, which holds a copy of the newest backup.
     BackupMirror,
     /// Backups may still need unlock keys that the state no longer does. The text is those keys,
@@ -71,6 +73,7 @@ impl Marker {
             Marker::JoinPending => "join-pending",
             Marker::BackupCommand => "backup-command",
             Marker::BackupDirectories => "backup-directories",
+            Marker::OwnBackupDirectories => "own-backup-directories",
             Marker::BackupMirror => "backup-mirror",
             Marker::EarlierUnlockKeys => "earlier-unlock-keys",
             Marker::SealBackups => "seal-backups",

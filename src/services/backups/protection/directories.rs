@@ -15,23 +15,22 @@ use crate::storage::external::share::is_on_share;
 /// The most directories that are remembered. The least recently used are dropped.
 const DIRECTORIES_MAX: usize = 32;
 
-fn remembered(dir: &StateDir) -> String {
-    Marker::BackupDirectories
-        .read(dir)
-        .ok()
-        .flatten()
-        .unwrap_or_default()
+fn remembered(dir: &StateDir, list: Marker) -> String {
+    list.read(dir).ok().flatten().unwrap_or_default()
 }
 
-/// Remembers that a backup was written to `directory`.
-pub(in crate::services::backups) fn remember(dir: &StateDir, directory: &Path) {
-    let text = remembered(dir);
+/// Remembers that a backup was written to `directory`, and whether that is the `backup-dir`.
+pub(in crate::services::backups) fn remember(dir: &StateDir, directory: &Path, is_own: bool) {
     let directory = directory.to_string_lossy();
-    let mut lines = vec![&*directory];
-    lines.extend(text.lines().filter(|line| *line != directory));
-    lines.truncate(DIRECTORIES_MAX);
-    if let Err(error) = Marker::BackupDirectories.set(dir, &lines.join("\n")) {
-        tracing::warn!(%error, "cannot remember the backup directory");
+    let own = is_own.then_some(Marker::OwnBackupDirectories);
+    for list in own.into_iter().chain([Marker::BackupDirectories]) {
+        let text = remembered(dir, list);
+        let mut lines = vec![&*directory];
+        lines.extend(text.lines().filter(|line| *line != directory));
+        lines.truncate(DIRECTORIES_MAX);
+        if let Err(error) = list.set(dir, &lines.join("\n")) {
+            tracing::warn!(%error, "cannot remember the backup directory");
+        }
     }
 }
 
@@ -40,7 +39,7 @@ pub(crate) fn all(dir: &StateDir, configured: Option<PathBuf>) -> BTreeSet<PathB
     let mut directories = BTreeSet::from_iter(configured);
     // Version 0.2.0 did not remember where it wrote backups.
     directories.extend(
-        remembered(dir)
+        remembered(dir, Marker::BackupDirectories)
             .lines()
             .chain([backup::PACKAGED_BACKUP_DIR])
             .map(PathBuf::from),
@@ -48,10 +47,13 @@ pub(crate) fn all(dir: &StateDir, configured: Option<PathBuf>) -> BTreeSet<PathB
     directories
 }
 
-/// Returns those of [`all`] directories that are not on a mounted share.
-pub(super) fn without_shares(dir: &StateDir, configured: Option<PathBuf>) -> Vec<PathBuf> {
-    let all = all(dir, configured).into_iter();
-    all.filter(|directory| !is_on_share(directory)).collect()
+/// Returns the directories whose backups this node may change or delete: its present and earlier
+/// `backup-dir`, unless they are on a mounted share. Any other may hold an operator's copies, or the
+/// backups of the manager from which this one was restored.
+pub(super) fn own_local(dir: &StateDir, configured: Option<PathBuf>) -> Vec<PathBuf> {
+    let earlier = remembered(dir, Marker::OwnBackupDirectories);
+    let own = BTreeSet::from_iter(earlier.lines().map(PathBuf::from).chain(configured));
+    own.into_iter().filter(|path| !is_on_share(path)).collect()
 }
 
 /// Lists a node's finished backups in `directory`, oldest first, after removing what an interrupted
@@ -60,7 +62,7 @@ pub(super) fn list_local(
     directory: &Path,
     node_id: &str,
 ) -> Result<Vec<ListedBackup>, BackupError> {
-    // The package's directory is searched even if `swarmd` does not run as root.
+    // The default directory may be unreadable if `swarmd` does not run as root.
     if fs::read_dir(directory).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
         return Ok(Vec::new());
     }
@@ -81,4 +83,22 @@ pub(super) fn list_local(
 pub(super) fn key_file(backup: &ListedBackup) -> Option<ParsedKeyFile> {
     let content = Zeroizing::new(fs::read(backup.path.join(paths::KEY)).ok()?);
     ParsedKeyFile::parse(&content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_present_or_earlier_backup_dir_may_be_changed() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        remember(&dir, Path::new("/earlier"), /* is_own */ true);
+        remember(&dir, Path::new("/copies"), /* is_own */ false);
+
+        let present = Some(PathBuf::from("/present"));
+        let own = own_local(&dir, present.clone());
+        assert_eq!(own, ["/earlier", "/present"].map(PathBuf::from));
+        assert!(all(&dir, present).contains(Path::new("/copies")));
+    }
 }

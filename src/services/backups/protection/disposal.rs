@@ -85,7 +85,7 @@ impl LastBackup {
         if answers.any(|other| can_replace(&other, own_unix_s)) {
             delete(&Workers::new(), self.0).await;
         } else {
-            tracing::info!(
+            tracing::warn!(
                 path = %self.0.path.display(),
                 remedy = "delete it once a manager has a backup; it holds the cluster's secrets",
                 "kept the newest backup, which may be the cluster's last"
@@ -117,7 +117,7 @@ fn local_directories(dir: &StateDir, configured: Option<PathBuf>) -> Vec<PathBuf
     let record = Record::load(dir);
     let is_recorded = |path: &Path| record.as_ref().is_some_and(|it| it.may_be_share(path));
 
-    let mut paths = directories::without_shares(dir, configured);
+    let mut paths = directories::own_local(dir, configured);
     paths.retain(|path| !is_below_automounter(path) && !is_recorded(path));
     paths
 }

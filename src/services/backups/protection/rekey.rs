@@ -76,7 +76,7 @@ pub(in crate::services::backups) async fn run_round(
     let (state_kek, default) = (kek.clone(), configured.clone());
     let (mut known, paths) = blocking(move || {
         let earlier = EarlierKeys::new(&dir).read(&state_kek);
-        (earlier, directories::without_shares(&dir, default))
+        (earlier, directories::own_local(&dir, default))
     })
     .await;
 
