@@ -12,7 +12,7 @@
 //!
 //! 1. The label `prefer` or `none`.
 //! 2. A constraint that names the new host, or the undoing of such a move before it has completed.
-//! 3. `volume release` or `node replace` for the host that has the row.
+//! 3. `volume release` or `node replace` for the host that has the row, or a newer one of its service.
 //! 4. Several replicas with one volume name and no label, unless the program is a server.
 //!
 //! The managers cannot see the files, so some rows are not expected to be found:
@@ -21,7 +21,7 @@
 //!    disk of the same host.
 //! 6. Another service's rows are only for a replica that has none of its own, and was created after
 //!    they were written. Across stacks, that service must have been removed, must have mounted the
-//!    same path or volume, and its node must still exist.
+//!    same path or volume, and its node must still exist. The rows of the replica's stack come first.
 //! 7. A job must find only the rows of a process that has run since before the job's task.
 //!
 //! A second server in one directory is accepted in these cases:
@@ -123,11 +123,13 @@ impl Start<'_> {
 
         let rows_here = self.files.rows_in(here).iter();
         let found = rows_here.filter(|row| row.writer.slot == task.slot);
+        let has_row_of_stack = found.clone().any(|row| stack(&row.writer) == stack(task));
         let found = found.map(|row| age(&row)).max();
         self.hosts.keys().find_map(|node_id| {
             let there = self.files.locate(task, node_id)?;
             let row = self.files.rows_in(&there).iter().max_by_key(age)?;
             let is_missed = row.writer.slot == task.slot
+                && (!has_row_of_stack || stack(&row.writer) == stack(task))
                 && Some(age(&row)) > found
                 && age(&row) < facts.created(task);
             (is_missed && self.is_expected(row, &there) && !self.is_ordered(program, row))
@@ -186,10 +188,13 @@ impl Start<'_> {
             !it.requires_data() || is_sent_here || is_taken_back || is_interchangeable
         };
 
-        let holders = [None, Some(row.writer.node_id.clone())];
+        let newer = self
+            .own_rows()
+            .filter(|it| facts.created(&it.writer) > since);
+        let holders = newer.chain([row]).map(|it| Some(it.writer.node_id.clone()));
         let is_released =
-            |holder: &Option<String>| self.orders.released.get(holder) >= Some(&since);
-        self.revisions_since(&row.writer).any(allows_move) || holders.iter().any(is_released)
+            |holder: Option<String>| self.orders.released.get(&holder) >= Some(&since);
+        self.revisions_since(&row.writer).any(allows_move) || holders.chain([None]).any(is_released)
     }
 
     /// Returns the row of a running process that a job would have found below its directory on that
