@@ -72,7 +72,10 @@ impl Homes {
                 NeighborData::Home(NeighborHome { home, .. }) | NeighborData::Filled(home) => {
                     path == own || self.nodes.contains_key(&home.node_id)
                 }
-                NeighborData::Pending => path == own || is_same_stack,
+                // Only a job waits for data to come. A new replica would find itself here.
+                NeighborData::Pending => {
+                    policy.scale == Scale::Job && (path == own || is_same_stack)
+                }
                 NeighborData::Hint(_) => false,
             };
             let is_followed = is_same_stack || policy.scale == Scale::Job;
