@@ -69,7 +69,7 @@ fn engine_without_its_data_root_stays_down_until_that_is_back() {
 }
 
 #[test]
-fn wiped_data_root_takes_two_commands() {
+fn wiped_data_root_starts_empty_once_that_is_accepted() {
     if !engine_available() {
         return;
     }
@@ -84,6 +84,11 @@ fn wiped_data_root_takes_two_commands() {
     assert_eq!(commands.len(), 2, "{findings}");
 
     server.sh(&commands.join("\n"));
+    let accept = "swarmctl volume accept --allow-empty data";
+    server.wait_contains(DOCTOR, accept);
+    assert_eq!(server.sh("docker ps -aq"), "");
+
+    server.sh(accept);
     server.wait_output(FILES, "");
     assert_eq!(
         server.sh("docker node ls --format {{.Status}}:{{.ManagerStatus}}"),

@@ -316,7 +316,7 @@ mod tests {
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
             Kind::PairingFailed => Run(
                 "tests/engine/disks.rs",
-                "wiped_data_root_takes_two_commands",
+                "wiped_data_root_starts_empty_once_that_is_accepted",
             ),
             Kind::PluginBypassed => NoCommand("the operator chooses the users' roles"),
             Kind::PluginMissing => NoCommand("the operator knows the plugin's source and settings"),

@@ -158,8 +158,8 @@ pub enum ManagerRemedy {
     )]
     ResetDataRoot { path: String, current_path: String },
     #[strum(
-        to_string = "only if that data is lost for good, run {commands} there; all its volumes then \
-                     start empty"
+        to_string = "only if that data is lost for good, run {commands} there; doctor then shows \
+                     how to let each volume start empty"
     )]
     GiveUpDataRoot { commands: String },
     #[strum(
