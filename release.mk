@@ -30,9 +30,9 @@ help-all: help
 	@echo "make audit        advisories, licences and sources of the dependencies (needs the internet)"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
-	@echo "make dist         a .deb, an .rpm and a tarball in dist/ for each of ARCHES ($(ARCHES); downloads)"
-	@echo "                  TRAIN=no builds faster, but omits the profile-guided optimisation"
-	@echo "make test-dist    install them, and run arm64 under QEMU (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
+	@echo "make dist         a .deb, an .rpm and a tarball in dist/, for this machine (downloads)"
+	@echo "                  a release adds ARCHES='x86_64 aarch64' and TRAIN=yes, for profile-guided optimisation"
+	@echo "make test-dist    install them, and run any for arm64 under QEMU (root; SWARM_PREVIOUS=OLD.deb adds an upgrade)"
 
 # A part of a long suite must not be recorded as passed if it skipped a test. Each suite builds
 # first, so that the time limit of a part covers only its tests.

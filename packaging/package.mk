@@ -1,25 +1,35 @@
 # Builds the release into dist/, and tests it.
 
-# The architectures of a release, as `uname -m` names them.
-ARCHES = x86_64 aarch64
+MACHINE := $(shell uname -m)
+# The architectures to build for, as `uname -m` names them. A release has x86_64 and aarch64.
+ARCHES = $(MACHINE)
 # The architecture of $(BINARIES).
-ARCH = $(shell uname -m)
+ARCH = $(MACHINE)
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 STRIP ?= strip
-# Whether a training run guides the compiler. Only an x86-64 machine does that, for its own programs.
-TRAIN = yes
-IS_TRAINED = $(filter yes-x86_64-x86_64,$(TRAIN)-$(ARCH)-$(shell uname -m))
+# Whether a training run guides the compiler, which then compiles twice. A release has TRAIN=yes.
+TRAIN = no
+# Only an x86-64 machine trains, and only its own programs.
+TRAINED_ARCH = $(if $(filter yes-x86_64,$(TRAIN)-$(MACHINE)),x86_64)
 # The installation prefix.
 STAGE = dist/stage
 SHARE = $(STAGE)/share
 TARBALL = swarmd-$(VERSION)-linux-$(ARCH)
 
-.PHONY: dist dist-arch package test-dist
+.PHONY: deps-dist dist dist-arch package test-dist
+
+# Checks or fetches all that `make dist` needs, so that nothing is found missing after it has compiled.
+deps-dist:
+	$(if $(filter yes no,$(TRAIN)),,$(error TRAIN must be yes or no))
+	$(if $(ARCHES),,$(error ARCHES must name x86_64, aarch64 or both))
+	@scripts/deps dist $(ARCHES)
+	$(if $(filter $(TRAINED_ARCH),$(ARCHES)),packaging/profdata merge --version)
+	$(CARGO) fetch --locked $(ARCHES:%=--target %-unknown-linux-gnu)
+	set -e; for arch in $(ARCHES); do packaging/toolchain $$arch true; done
 
 # Each toolchain has its own target directory. In a shared one, they would replace each other's
 # build scripts, and so rebuild everything at each run.
-dist:
-	@scripts/deps dist $(ARCHES)
+dist: deps-dist
 	rm -rf dist
 	set -e; for arch in $(ARCHES); do \
 		CARGO_TARGET_DIR=$(TARGET_DIR)/dist-$$arch \
@@ -29,7 +39,8 @@ dist:
 # Runs under packaging/toolchain.
 dist-arch: BINARIES = $(TARGET_DIR)/$(ARCH)-unknown-linux-gnu/release
 dist-arch:
-	$(if $(IS_TRAINED),packaging/build-trained,$(CARGO) build) --locked $(RELEASE) $(PROGRAMS:%=--bin %)
+	$(if $(filter $(TRAINED_ARCH),$(ARCH)),packaging/build-trained,$(CARGO) build) \
+		--locked $(RELEASE) $(PROGRAMS:%=--bin %)
 	packaging/check-program $(PROGRAMS:%=$(BINARIES)/%)
 	@$(MAKE) --no-print-directory package BINARIES=$(BINARIES)
 
@@ -76,8 +87,10 @@ test-dist: dist
 	@scripts/deps test-dist
 	rm -rf $(HOST_DIST)
 	install -D -m 644 -t $(HOST_DIST) dist/*_$$(dpkg --print-architecture).deb dist/$(TARBALL).tar.gz
-	@SWARM_DIST=$(HOST_DIST) scripts/parts scripts/compat/rpm scripts/compat/arm64 \
+	@SWARM_DIST=$(HOST_DIST) scripts/parts scripts/compat/rpm \
+		$(if $(filter aarch64,$(ARCHES)),scripts/compat/arm64) \
 		$(foreach suite,bookworm trixie,"SWARM_COMPAT_SUITE=$(suite) scripts/compat/systemd") \
 		$(if $(SWARM_PREVIOUS),"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/month" \
 			"SWARM_PREVIOUS=$(SWARM_PREVIOUS) scripts/compat/lost-server autolock_at_another_address")
 	@$(if $(SWARM_PREVIOUS),,echo "The upgrade was not tested, because SWARM_PREVIOUS names no package.")
+	@$(if $(filter aarch64,$(ARCHES)),,echo "arm64 was not tested, because ARCHES does not name aarch64.")

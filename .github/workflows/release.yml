@@ -28,7 +28,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make dist
+      - run: make dist ARCHES="x86_64 aarch64" TRAIN=yes
       - uses: actions/upload-artifact@v6
         with:
           name: dist

@@ -34,5 +34,9 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - if: matrix.target == 'test-dist'
-        run: rustup target add aarch64-unknown-linux-gnu && rustup component add llvm-tools
-      - run: make ${{ matrix.target }}
+        run: |
+          rustup target add aarch64-unknown-linux-gnu
+          rustup component add llvm-tools
+          make test-dist ARCHES="x86_64 aarch64" TRAIN=yes
+      - if: matrix.target != 'test-dist'
+        run: make ${{ matrix.target }}

@@ -1,4 +1,4 @@
-//! `swarm-bench train`: the work from which `make dist` records a profile for the compiler.
+//! `swarm-bench train`: the work from which `make dist TRAIN=yes` records a profile.
 //!
 //! It measures nothing. Each part takes about as large a share of the time as it deserves of the
 //! compiler's attention.
