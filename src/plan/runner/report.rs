@@ -10,11 +10,12 @@ use crate::api::admin::{ObjectPlan, PlanReport, PlanVerb, ServicePlan, UnplacedR
 use crate::api::image_ref::ImageRef;
 use crate::api::types::{Service, Task, Volume};
 use crate::api::{task, time};
+use crate::services::model::finder::Waits;
 use crate::services::model::progress::{Nodes, Progress, is_active};
 use crate::services::model::rollout::dependencies::{Awaited, RESTART_WAIT_MAX, Readiness};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::volumes::spec::local_volumes;
-use crate::services::model::wait::{Stage, Waits};
+use crate::services::model::wait::Stage;
 use crate::services::model::workload::{Goal, Phase, Workload, iteration};
 use crate::storage::{By, ReadTx, StoreError};
 

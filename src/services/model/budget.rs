@@ -17,24 +17,14 @@ use prost_types::Timestamp;
 use super::cluster::default_cluster;
 use super::facts::was_evicted;
 use super::filters::{Filter, Requirements};
-use super::rollout::policy::{changes_resolution_mode, configured_monitor};
+pub use super::rollout::policy::budget_limit as limit;
+use super::rollout::policy::{BUDGET_REPLICAS_MAX, changes_resolution_mode, configured_monitor};
 use crate::api::admin::NodeDrain;
-use crate::api::labels::{self, MAX_UNAVAILABLE_LABEL};
+use crate::api::labels::MAX_UNAVAILABLE_LABEL;
 use crate::api::naming::node_display_name;
 use crate::api::task;
-use crate::api::types::service_spec::Mode;
-use crate::api::types::{Node, Service, ServiceSpec, Task};
+use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, Source, StoreError};
-
-/// Maximum number of replicas of a service with a budget. The cost is quadratic, because each
-/// waiting slot reads all tasks of the service.
-pub(crate) const REPLICAS_MAX: u64 = 100;
-
-/// Returns the number of replicas that may be unavailable, or `None` if there is no budget.
-pub fn limit(service: &Service) -> Option<u64> {
-    let limit = labels::number(service.spec().annotations(), MAX_UNAVAILABLE_LABEL);
-    (limit > 0 && !task::is_job(service)).then_some(limit)
-}
 
 /// Returns true if the service has replicas, and a budget that lets all of them stop at once. That
 /// is so if each etcd member is a service of its own, because a budget counts no other service.
@@ -49,21 +39,6 @@ pub(crate) fn is_ineffective(source: &impl Source, service: &Service) -> Result<
         task::replicas(service)
     };
     Ok((1..=limit).contains(&count))
-}
-
-/// Copies the budget of the `newer` spec to a `restored` spec that has none. If the deploy that
-/// adds the budget turns out bad, its rollback would otherwise stop all members at once. A spec
-/// with more than [`REPLICAS_MAX`] replicas gets no budget.
-pub(crate) fn carry_over(restored: &mut ServiceSpec, newer: &ServiceSpec) {
-    if let Some((label, value)) = newer
-        .annotations()
-        .labels
-        .get_key_value(MAX_UNAVAILABLE_LABEL)
-        && !matches!(restored.mode, Some(Mode::Replicated(mode)) if mode.replicas > REPLICAS_MAX)
-    {
-        let labels = &mut restored.annotations.get_or_insert_default().labels;
-        labels.entry(label.clone()).or_insert_with(|| value.clone());
-    }
 }
 
 /// The reason why stopping a task would violate its service's disruption budget.
@@ -178,7 +153,7 @@ fn replicas(
     }
 
     // A replica whose restart policy has given up has no runnable task, but still counts.
-    let scale = task::replicas(service).min(REPLICAS_MAX);
+    let scale = task::replicas(service).min(BUDGET_REPLICAS_MAX);
     for slot in 1..=scale {
         if (replicas.len() as u64) < scale {
             replicas.insert((slot, None), format!("{name}.{slot}"));

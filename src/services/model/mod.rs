@@ -1,7 +1,7 @@
 //! The rules over stored objects that controllers, RPCs and the monitor share.
 //!
 //! Nothing here runs a background task or uses the network, and nothing imports another part of
-//! [`crate::services`].
+//! [`crate::services`]. `ARCHITECTURE.md` gives the order in which these modules import each other.
 
 pub mod budget;
 pub(crate) mod cluster;
@@ -13,6 +13,7 @@ pub(crate) mod engine_key;
 pub(crate) mod engine_leader;
 pub mod facts;
 pub mod filters;
+pub(crate) mod finder;
 pub mod history;
 pub(crate) mod masking;
 pub(crate) mod node_limits;

@@ -9,8 +9,8 @@ use crate::api::types::volume_access_mode::{Scope, Sharing};
 use crate::api::types::{Secret, Volume};
 use crate::services::model::csi::full_name;
 use crate::services::model::csi::stored;
+use crate::services::model::finder::cluster_volumes;
 use crate::services::model::remedy::Remedy;
-use crate::services::model::wait::cluster_volumes;
 use crate::services::plugins::{PluginType, Plugins, ResolveError};
 use crate::storage::{By, ReadTx, StoreError};
 

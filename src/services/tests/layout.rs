@@ -156,10 +156,11 @@ fn cycles(imports: &Imports) -> Vec<String> {
     )
 }
 
-/// The row of each module in the two tables under "Modules" in `ARCHITECTURE.md`.
+/// The row of each module in the three tables under "Modules" in `ARCHITECTURE.md`.
 struct Layers {
     library: BTreeMap<String, usize>,
     services: BTreeMap<String, usize>,
+    model: BTreeMap<String, usize>,
 }
 
 impl Layers {
@@ -180,6 +181,7 @@ impl Layers {
         Layers {
             library: tables.next().expect("the table of the library"),
             services: tables.next().expect("the table of the services"),
+            model: tables.next().expect("the table of the model"),
         }
     }
 
@@ -190,6 +192,7 @@ impl Layers {
             ([_, "controllers", from, ..], [_, "controllers", to @ ..]) => {
                 return to.first() == Some(from);
             }
+            ([_, "model", from, ..], [_, "model", to, ..]) => (&self.model, from, to),
             (["services", from, ..], ["services", to, ..]) => (&self.services, from, to),
             ([from, ..], [to, ..]) => (&self.library, from, to),
             _ => return true,
@@ -234,6 +237,10 @@ fn import_of_a_later_row_is_found() {
         ("crate::storage::log", "crate::raft"),
         ("crate::services::rpc", "crate::manager"),
         ("crate::services::model", "crate::services::rpc"),
+        (
+            "crate::services::model::wait",
+            "crate::services::model::slot::start",
+        ),
     ] {
         assert!(layers.allow(later, earlier), "{later} imports {earlier}");
         assert!(!layers.allow(earlier, later), "{earlier} imports {later}");

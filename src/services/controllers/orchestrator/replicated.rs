@@ -18,8 +18,8 @@ use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, read_tasks, update_items};
 use crate::services::model::csi::owners;
 use crate::services::model::facts::{StopKind, TaskFacts};
-use crate::services::model::rollout::is_in_progress;
 use crate::services::model::rollout::stored::delete_task;
+use crate::services::model::rollout::{is_in_progress, is_outdated, is_paused};
 use crate::services::model::slot::{StopCause, stop_task};
 use crate::services::model::tasks::slots::{self, Slots, is_suspended_slot, keeps_slot};
 use crate::services::model::volumes::stored::{SlotData, slots_with_data};
@@ -114,7 +114,7 @@ impl ServiceMode for ReplicatedMode {
         // The occupied slots. For a scale-down, the slots to remove come last.
         let mut remaining = if desired < occupied {
             let spread = slots::by_keep_priority(&slots.occupied);
-            slots::homes_first(slots::spared_first(spread, &slots, &service), &data)
+            slots::homes_first(spared_first(spread, &slots, &service), &data)
         } else {
             slots.occupied.keys().copied().collect()
         };
@@ -137,6 +137,24 @@ impl ServiceMode for ReplicatedMode {
         }
         Ok(())
     }
+}
+
+/// Reorders replicas so that a scale-down keeps those that a paused update has spared. The others
+/// have the revision that failed, although they may be starting or running at this moment.
+fn spared_first(mut order: Vec<u64>, slots: &Slots, service: &Service) -> Vec<u64> {
+    if is_paused(service) {
+        let is_spared =
+            |task: &Arc<Task>| task::is_serving(task) && is_outdated(service, task, None);
+        order.sort_by_cached_key(|slot| {
+            !slots
+                .occupied
+                .get(slot)
+                .into_iter()
+                .flatten()
+                .any(is_spared)
+        });
+    }
+    order
 }
 
 /// Returns the slots that have data in a local volume or in a member of a group of cluster volumes.

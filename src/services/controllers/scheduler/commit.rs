@@ -16,11 +16,11 @@ use crate::api::types::{GenericResource, Node, Task, TaskStatus, VolumeAttachmen
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::model::cluster::default_cluster;
 use crate::services::model::csi::{claims, owners};
-use crate::services::model::drain;
 use crate::services::model::facts::{Succession, TaskFacts};
 use crate::services::model::filters::Requirements;
 use crate::services::model::rollout::status::note_turns;
 use crate::services::model::slot::{self, Input, Request};
+use crate::services::model::tasks::draining;
 use crate::services::model::tasks::lifecycle::{self, IdSource, TaskFactory};
 use crate::storage::{ReadTx, Store, StoreError, Tx};
 
@@ -121,7 +121,7 @@ pub async fn write(
 }
 
 /// Drops the decisions that would stop an unschedulable replica on a draining node while
-/// [other replicas are still moving](drain::keeps_stranded). Stopping the last of those triggers
+/// [other replicas are still moving](draining::keeps_stranded). Stopping the last of those triggers
 /// another pass, which makes the dropped decisions again.
 fn postpone_stranded(view: &ReadTx, decisions: &mut Vec<Decision>) -> Result<(), StoreError> {
     let mut stranded_by_node: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -136,7 +136,7 @@ fn postpone_stranded(view: &ReadTx, decisions: &mut Vec<Decision>) -> Result<(),
     }
 
     for (node_id, stranded_ids) in &stranded_by_node {
-        if drain::keeps_stranded(view, node_id, stranded_ids)? {
+        if draining::keeps_stranded(view, node_id, stranded_ids)? {
             decisions.retain(|decision| decision.drained_id() != Some(node_id));
         }
     }

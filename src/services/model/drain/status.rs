@@ -28,11 +28,13 @@ use crate::api::types::{Node, Task, TaskState};
 use crate::services::model::csi::{claims, state};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::filters::rejection::Reason;
+use crate::services::model::finder::Waits;
 use crate::services::model::node_limits::truncate_text;
 use crate::services::model::progress::is_unplaceable;
+use crate::services::model::tasks::draining;
 use crate::services::model::tasks::failures::CRASH_LOOP_FAILURES;
 use crate::services::model::tasks::history::is_own_failure;
-use crate::services::model::wait::{Cause, Waits};
+use crate::services::model::wait::Cause;
 use crate::storage::{By, Query, ReadTx, Source, StoreError, Tx};
 
 /// Maximum number of replicas that a status lists, so that it fits into a log entry. Of any further
@@ -177,7 +179,7 @@ impl Review {
             && status.state() == State::Running
         {
             refresh(view, status, now)?;
-            if super::must_move(view, node_id)? {
+            if draining::must_move(view, node_id)? {
                 failure = rejection(status);
             }
         }

@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use crate::api::change::ChangeKind;
-use crate::api::labels::{self, PULL_FIRST_LABEL, UPDATE_DEADLINE_LABEL};
+use crate::api::labels::{self, MAX_UNAVAILABLE_LABEL, PULL_FIRST_LABEL, UPDATE_DEADLINE_LABEL};
+use crate::api::types::service_spec::Mode;
 use crate::api::types::update_config::{FailureAction, UpdateOrder};
-use crate::api::types::{Service, UpdateConfig};
-use crate::api::{defaults, time};
+use crate::api::types::{Service, ServiceSpec, UpdateConfig};
+use crate::api::{defaults, task, time};
 use crate::services::model::tasks::lifecycle::SETTLING_TIME;
 use crate::services::model::volumes::class::{DataUse, Writers};
 use crate::services::model::workload::{Goal, Phase, Workload};
+
+/// Maximum number of replicas of a service with a budget. The cost is quadratic, because each
+/// waiting slot reads all tasks of the service.
+pub(crate) const BUDGET_REPLICAS_MAX: u64 = 100;
 
 /// The update or rollback configuration of a service, with defaults filled in.
 #[derive(Debug, Clone, PartialEq)]
@@ -123,6 +128,28 @@ pub(crate) fn deadline(service: &Service) -> Option<Duration> {
     labels::deadline(service.spec().annotations(), UPDATE_DEADLINE_LABEL)
 }
 
+/// Returns the number of replicas that may be unavailable, or `None` if there is no
+/// [disruption budget](crate::services::model::budget).
+pub fn budget_limit(service: &Service) -> Option<u64> {
+    let limit = labels::number(service.spec().annotations(), MAX_UNAVAILABLE_LABEL);
+    (limit > 0 && !task::is_job(service)).then_some(limit)
+}
+
+/// Copies the budget of the `newer` spec to a `restored` spec that has none. If the deploy that
+/// adds the budget turns out bad, its rollback would otherwise stop all members at once. A spec
+/// with more than [`BUDGET_REPLICAS_MAX`] replicas gets no budget.
+pub(crate) fn carry_over_budget(restored: &mut ServiceSpec, newer: &ServiceSpec) {
+    if let Some((label, value)) = newer
+        .annotations()
+        .labels
+        .get_key_value(MAX_UNAVAILABLE_LABEL)
+        && !matches!(restored.mode, Some(Mode::Replicated(mode)) if mode.replicas > BUDGET_REPLICAS_MAX)
+    {
+        let labels = &mut restored.annotations.get_or_insert_default().labels;
+        labels.entry(label.clone()).or_insert_with(|| value.clone());
+    }
+}
+
 pub(crate) fn is_rolling_back(service: &Service) -> bool {
     Phase::of(service) == Phase::RollingBack
 }
@@ -160,8 +187,8 @@ pub(crate) fn has_unfinished_update(service: &Service) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::UpdateStatus;
     use crate::api::types::update_status::UpdateState;
-    use crate::api::types::{ServiceSpec, UpdateStatus};
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -15,7 +15,6 @@ use crate::api::release::job_name;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{JobStatus, Service, UpdateStatus, Version};
 use crate::api::{stack, task};
-use crate::services::model::budget;
 use crate::services::model::cron::{NEVER, Schedule};
 use crate::services::model::registries::adopt_credential;
 use crate::services::model::workload::{Goal, Phase, Workload, iteration, last_run};
@@ -313,7 +312,7 @@ fn swap_specs(service: &mut Service) {
     std::mem::swap(&mut service.spec, &mut service.previous_spec);
     if let (Some(restored), Some(newer)) = (&mut service.spec, &mut service.previous_spec) {
         adopt_credential(restored, newer);
-        budget::carry_over(restored, newer);
+        policy::carry_over_budget(restored, newer);
         stack::set_stopped(restored, stack::is_stopped(newer));
         stack::set_stopped(newer, false);
     }

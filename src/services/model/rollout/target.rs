@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use super::health::has_tried_later_spec;
 use super::outdated::{differs, differs_on_any_node, task_of_previous_spec};
-use super::policy::{blocks_replacement, has_unfinished_update};
+use super::policy::{blocks_replacement, budget_limit, has_unfinished_update};
 use super::revoked::{removed_network, revoked_secret};
 use super::{records, status, stored};
 use crate::api::admin::stored_rollout::RevisionState;
@@ -29,11 +29,11 @@ use crate::api::network::{attachments, is_ingress_port};
 use crate::api::types::{EndpointSpec, Node, Service, Task};
 use crate::api::{release, task};
 use crate::services::model::facts::{Origin, Succession, TaskFacts, was_evicted};
+use crate::services::model::tasks::draining;
 use crate::services::model::tasks::eligibility::is_eligible;
 use crate::services::model::tasks::lifecycle::{SlotKey, TaskFactory};
 use crate::services::model::volumes::class::DataUse;
 use crate::services::model::workload::{Goal, Workload};
-use crate::services::model::{budget, drain};
 use crate::storage::{Source, StoreError, StoreObject as _};
 
 /// Returns true if an update must replace the task. `node` is the task's node, if known.
@@ -187,7 +187,7 @@ fn last_good_for(
         ),
         // While an update is paused, a drain does not wait for a spec that no node could prepare.
         NewTaskReason::Successor(_)
-            if blocks_replacement(service) && drain::spares(source, old)? =>
+            if blocks_replacement(service) && draining::spares(source, old)? =>
         {
             let slot = SlotKey::of(old, service).tasks(source)?;
             (last_good(source, service, old, &slot)?, false)
@@ -271,7 +271,7 @@ fn last_good(
 /// to a second member. After a stop or a release command, however, the data of all members may have
 /// been converted.
 fn awaits_turn(service: &Service, old: &Task) -> bool {
-    budget::limit(service).is_some()
+    budget_limit(service).is_some()
         && release::command(service.spec()).is_none()
         && !TaskFacts::is_suspended(old)
         && has_template(&with_previous_spec(service), old)

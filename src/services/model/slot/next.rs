@@ -12,10 +12,10 @@ use super::{
 use crate::api::task::{self, READY, REMOVE};
 use crate::api::types::Task;
 use crate::services::model::budget::Shortage;
-use crate::services::model::drain;
 use crate::services::model::facts::{StopReason, Succession, TaskFacts};
 use crate::services::model::rollout::policy::blocks_replacement;
 use crate::services::model::tasks::delay;
+use crate::services::model::tasks::draining;
 use crate::services::model::wait::Cause;
 use crate::services::model::workload::{Goal, Workload};
 use crate::storage::{Source, StoreError};
@@ -142,7 +142,7 @@ fn is_lost(source: &impl Source, slot: &Slot, task: &Task) -> Result<bool, Store
     if restart::need(source, slot, task)? == restart::Need::None {
         return Ok(false);
     }
-    Ok(drain::in_progress(source, &task.node_id)?.is_none())
+    Ok(draining::in_progress(source, &task.node_id)?.is_none())
 }
 
 /// Tries a replica's reconciliation rules in order. Returns the changes of the first rule that

@@ -18,14 +18,15 @@ use crate::services::model::facts::{
 };
 use crate::services::model::filters::Requirements;
 use crate::services::model::progress::is_unplaceable;
+use crate::services::model::rollout;
 use crate::services::model::rollout::fallback::{is_fallback, is_restarted_fallback};
 use crate::services::model::rollout::outdated::differs;
 use crate::services::model::rollout::policy::stops_before_pull;
 use crate::services::model::rollout::target::{self, NewTaskReason};
+use crate::services::model::tasks::draining;
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::volumes::class::{DataUse, Writers, writes_to_mount};
 use crate::services::model::wait::Cause;
-use crate::services::model::{drain, rollout};
 use crate::storage::{By, Source, StoreError};
 
 /// Maximum number of running tasks for which a drain checks that it is not stopping a service's
@@ -110,7 +111,7 @@ pub(super) fn plan(
     new: &Task,
     trigger: Trigger,
 ) -> Result<Succession<'static>, StoreError> {
-    let drain = drain::in_progress(source, &old.node_id)?;
+    let drain = draining::in_progress(source, &old.node_id)?;
     let trigger = if drain.is_some() {
         Trigger::Drain
     } else {
@@ -277,7 +278,7 @@ impl<'a> Replacement<'a> {
     /// Stops the old task on a drained node although its successor cannot start. A start-first drain
     /// keeps the task and fails instead, because the operator has asked for no outage.
     pub(super) fn give_up(&self, source: &impl Source) -> Changes {
-        if drain::must_move(source, &self.old.node_id)? {
+        if draining::must_move(source, &self.old.node_id)? {
             return Ok(Vec::new());
         }
         Ok(self.stop_old())

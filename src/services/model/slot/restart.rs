@@ -131,7 +131,6 @@ use crate::api::task::{
 use crate::api::types::{Node, Service, Task};
 use crate::api::{stack, time};
 use crate::services::model::budget::Shortage;
-use crate::services::model::drain;
 use crate::services::model::facts::{
     StopReason, Succession, TaskFacts, Trigger, was_evicted, was_interrupted,
 };
@@ -141,6 +140,7 @@ use crate::services::model::rollout::policy::{blocks_replacement, is_rolling_bac
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::rollout::target::{self, NewTaskReason};
 use crate::services::model::tasks::delay;
+use crate::services::model::tasks::draining;
 use crate::services::model::tasks::eligibility::NodeRequirements;
 use crate::services::model::tasks::failures::Failures;
 use crate::services::model::tasks::history::{
@@ -222,7 +222,7 @@ pub(super) fn vacate(source: &impl Source, slot: &Slot, task: &Arc<Task>) -> Cha
         lifecycle::stays_on_down_node(task, &node)
             && !NodeRequirements::of(&slot.service).excludes(&node)
     });
-    if stays || drain::spares(source, task)? {
+    if stays || draining::spares(source, task)? {
         return Ok(Vec::new());
     }
     let reason = stop_reason(source, task)?;
@@ -242,7 +242,7 @@ pub(super) fn restart(
 
     // Rule 4b: during a drain, create the replacement before stopping the task. If `old` is itself
     // the replacement of a task that still runs, it is not worth moving.
-    if drain::spares(source, old)? && Replacement::of(source, slot, old)?.is_none() {
+    if draining::spares(source, old)? && Replacement::of(source, slot, old)?.is_none() {
         // A global task cannot move, and a slot with a second task is already being replaced.
         if task::is_global(service) || slot.runnable().count() > 1 {
             return Ok(Vec::new());
@@ -421,7 +421,7 @@ pub(super) fn stop_stranded(
 ) -> Changes {
     let may_move_with_own_spec = replacement.is_off_drained_node()
         && !task::is_global(&slot.service)
-        && drain::spares(source, replacement.old)?
+        && draining::spares(source, replacement.old)?
         && replacement.may_fall_back(source)?;
     if !may_move_with_own_spec {
         return replacement.make_room(source);
@@ -631,7 +631,7 @@ fn is_moving(old: &Task, slot: &[Arc<Task>]) -> bool {
 /// of when: `docker node update --availability drain` stops the tasks at once.
 fn stop(source: &impl Source, task: &Arc<Task>, reason: StopReason) -> Result<Change, StoreError> {
     let can_wait = matches!(reason, StopReason::NodeDrained(_))
-        && drain::in_progress(source, &task.node_id)?.is_some();
+        && draining::in_progress(source, &task.node_id)?.is_some();
     let disruption = if can_wait {
         Disruption::Voluntary
     } else {

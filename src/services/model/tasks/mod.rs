@@ -2,6 +2,7 @@
 //! numbers.
 
 pub(crate) mod delay;
+pub(crate) mod draining;
 pub(crate) mod eligibility;
 pub mod failures;
 pub(crate) mod history;

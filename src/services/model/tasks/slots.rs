@@ -12,8 +12,8 @@ use super::lifecycle::{self, SlotKey};
 use crate::api::task::{self, ORPHANED, RUNNING, SHUTDOWN};
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::services::model::facts::TaskFacts;
-use crate::services::model::rollout;
 use crate::services::model::volumes::stored::SlotData;
+use crate::services::model::workload::Phase;
 use crate::storage::{Source, StoreError};
 
 /// The tasks of a service by slot number.
@@ -61,7 +61,7 @@ pub(crate) fn occupants(
 /// from being refilled. It does if the restart policy forbids a replacement, except during a
 /// rollback, which refills such slots unless their task has succeeded.
 pub(crate) fn keeps_slot(last: &Task, service: &Service, history: &RestartHistory) -> bool {
-    let is_refilled = rollout::is_rolling_back(service) && !has_succeeded(last);
+    let is_refilled = Phase::of(service) == Phase::RollingBack && !has_succeeded(last);
     !is_refilled && !history.should_refill(last, &SlotKey::of(last, service))
 }
 
@@ -105,24 +105,6 @@ pub(crate) fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<
 
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, slot)| slot).collect()
-}
-
-/// Reorders replicas so that a scale-down keeps those that a paused update has spared. The others
-/// have the revision that failed, although they may be starting or running at this moment.
-pub(crate) fn spared_first(mut order: Vec<u64>, slots: &Slots, service: &Service) -> Vec<u64> {
-    if rollout::is_paused(service) {
-        let is_spared =
-            |task: &Arc<Task>| task::is_serving(task) && rollout::is_outdated(service, task, None);
-        order.sort_by_cached_key(|slot| {
-            !slots
-                .occupied
-                .get(slot)
-                .into_iter()
-                .flatten()
-                .any(is_spared)
-        });
-    }
-    order
 }
 
 /// Reorders replicas so that a scale-down keeps those with local data, lowest number first. Scaling

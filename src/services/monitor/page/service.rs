@@ -11,10 +11,11 @@ use crate::api::naming;
 use crate::api::task::{self, RUNNING};
 use crate::api::time;
 use crate::api::types::{Service, Task};
+use crate::services::model::finder::Waits;
 use crate::services::model::history::query::{actor_text, records_of};
 use crate::services::model::release;
 use crate::services::model::tasks::failures;
-use crate::services::model::wait::{Wait, Waits};
+use crate::services::model::wait::Wait;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Maximum number of current tasks that are sent, and of ended ones.

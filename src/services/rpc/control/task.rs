@@ -18,6 +18,7 @@ use crate::api::task::{
 use crate::api::types::*;
 use crate::api::{pair, time};
 use crate::services::model::facts::{Succession, TaskFacts};
+use crate::services::model::finder::Waits;
 use crate::services::model::progress::{is_slow, is_unplaceable};
 use crate::services::model::restore::{self, PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::{Readiness, may_have_dependencies};
@@ -26,7 +27,7 @@ use crate::services::model::rollout::stored::delete_task;
 use crate::services::model::slot::{self, StopCause, stop_task};
 use crate::services::model::tasks::lifecycle::stays_on_down_node;
 use crate::services::model::volumes::class::{DataUse, writes_to_mount};
-use crate::services::model::wait::{PENDING_MAX, Waits};
+use crate::services::model::wait::PENDING_MAX;
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
 

@@ -16,9 +16,9 @@ use crate::api::stack;
 use crate::api::task::data_references;
 use crate::api::types::privileges::credential_spec::Source;
 use crate::api::types::*;
-use crate::services::model::budget;
 use crate::services::model::history::{query, stack_of};
 use crate::services::model::registries::{find_login, registry_of};
+use crate::services::model::rollout::policy::carry_over_budget;
 use crate::services::model::volumes::diagnosis;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::spec::Replica;
@@ -464,7 +464,7 @@ impl Target {
 
         let existing = self.existing::<Service>(tx)?;
         if let Some(existing) = &existing {
-            budget::carry_over(&mut spec, existing.spec());
+            carry_over_budget(&mut spec, existing.spec());
             // The stopped state, the force counter and the registry credentials are not restored.
             stack::set_stopped(&mut spec, stack::is_stopped(existing.spec()));
             let task = spec.task.get_or_insert_default();

@@ -40,6 +40,7 @@ use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members;
 use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
+use crate::services::model::tasks::draining;
 use crate::storage::{By, ReadTx, Source as _, Tx};
 use removed::Removal;
 
@@ -210,7 +211,7 @@ impl ControlService {
             && is_leaving(&node)
             && self.store.view(has_tasks)?
         {
-            let drain = self.store.view(|view| drain::in_progress(view, id))?;
+            let drain = self.store.view(|view| draining::in_progress(view, id))?;
             if drain.is_some() {
                 let id = id.to_owned();
                 self.update(move |tx: &mut Tx| Ok(drain::cut_short(tx, &id)?))

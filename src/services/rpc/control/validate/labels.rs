@@ -19,8 +19,8 @@ use crate::api::time;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{Annotations, ServiceSpec};
 use crate::api::validate::{Invalid, dns_name, nearest};
-use crate::services::model::budget::REPLICAS_MAX;
 use crate::services::model::cron::Schedule;
+use crate::services::model::rollout::policy::BUDGET_REPLICAS_MAX;
 use crate::services::rpc::control::error::ControlResult;
 
 type Labels = BTreeMap<String, String>;
@@ -81,9 +81,11 @@ fn check_budget(spec: &ServiceSpec, is_job: bool) -> Result<(), Invalid> {
     } else if value.parse::<std::num::NonZeroU64>().is_err() {
         "must be a positive integer, such as 1".to_owned()
     } else if let Some(Mode::Replicated(mode)) = &spec.mode
-        && mode.replicas > REPLICAS_MAX
+        && mode.replicas > BUDGET_REPLICAS_MAX
     {
-        format!("allows at most {REPLICAS_MAX} replicas; use the update's parallelism instead")
+        format!(
+            "allows at most {BUDGET_REPLICAS_MAX} replicas; use the update's parallelism instead"
+        )
     } else {
         return Ok(());
     };

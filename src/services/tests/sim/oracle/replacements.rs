@@ -170,7 +170,7 @@ impl Replacements {
         // image of its web server is pulled. A failed move or a lost port ends that wait.
         //
         // Here a replica moves only while its successor is being prepared or is starting. The
-        // managers are stricter: `drain::keeps_stranded` waits until that replica is told to stop,
+        // managers are stricter: `draining::keeps_stranded` waits until that replica is told to stop,
         // also while its successor is `Ready` or `Running`. The oracle does not check that last
         // part of the wait. The script `drain_with_database` checks the wait during a pull.
         let is_moving = |task: &Task| {

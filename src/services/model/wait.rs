@@ -1,17 +1,14 @@
 //! The reason why a task is not running.
 //!
 //! If a rule holds a task back, [`slot::next`](super::slot::next()) returns the [`Cause`]. Otherwise
-//! the task waits for the allocator, the scheduler or its node, and [`Waits::of`] examines those.
+//! the task waits for the allocator, the scheduler or its node, which
+//! [`finder`](super::finder) examines.
+//!
 //! `explain`, doctor, progress, the metrics, the status page and the task's error in the API only
 //! render the resulting [`Wait`]. It is computed on request and from the store, so a manager without
 //! a quorum has it too.
 //!
 //! A new reason to wait is a variant of [`Cause`], with its text and its [`Wait::overdue_after`].
-
-pub(crate) mod cluster_volumes;
-mod finder;
-mod placement;
-mod usage;
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,10 +30,6 @@ use crate::api::naming::{describe_volumes, node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, is_ready};
 use crate::api::time;
 use crate::api::types::{Node, Task, TaskState};
-pub(crate) use finder::Waits;
-
-/// The reason why a task is not running, and what the operator can do about it.
-type Found = (Cause, Vec<Remedy>);
 
 /// Time that a task may wait for the allocator or the scheduler.
 pub(crate) const PENDING_MAX: Duration = Duration::from_secs(30);
@@ -45,7 +38,7 @@ const STEP_MAX: Duration = Duration::from_secs(5 * 60);
 /// Maximum extra time that is allowed for a health check's start period or a stop grace period.
 const EXTRA_MAX: Duration = Duration::from_secs(4 * 60);
 /// Maximum number of tasks that a text names.
-const NAMED_TASKS_MAX: usize = 5;
+pub(super) const NAMED_TASKS_MAX: usize = 5;
 
 /// The stage of a task's lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::Display)]

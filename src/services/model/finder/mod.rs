@@ -1,5 +1,9 @@
 //! The analysis that finds out why a task is not running, and returns a [`Wait`].
 
+pub(crate) mod cluster_volumes;
+mod placement;
+mod usage;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -7,8 +11,6 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use super::usage::{EmptyNodes, Usage};
-use super::{Cause, Found, HomeFault, NAMED_TASKS_MAX, Stage, Wait, cluster_volumes, placement};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::pair;
 use crate::api::release::owner_name;
@@ -32,8 +34,13 @@ use crate::services::model::volumes::decision::Decision;
 use crate::services::model::volumes::diagnosis::{self, Outage};
 use crate::services::model::volumes::loader::Loader;
 use crate::services::model::volumes::spec::Replica;
+use crate::services::model::wait::{Cause, HomeFault, NAMED_TASKS_MAX, Stage, Wait};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, Derived as _, ReadTx, StoreError};
+use usage::{EmptyNodes, Usage};
+
+/// The reason why a task is not running, and what the operator can do about it.
+type Found = (Cause, Vec<Remedy>);
 
 /// Maximum number of nodes that are examined for all pending tasks together. The waits of further
 /// tasks quote the scheduler's error.

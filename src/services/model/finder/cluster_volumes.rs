@@ -14,6 +14,7 @@ use crate::services::model::csi::{owners, state, stored};
 use crate::services::model::facts::Succession;
 use crate::services::model::remedy::{NodeRef, Remedy};
 use crate::services::model::volumes::decision::Decision;
+use crate::services::model::wait;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// Returns a volume of an assigned task that is not attached to its node yet. The dispatcher
@@ -102,7 +103,7 @@ pub(super) fn of_pending(
 }
 
 fn waits_for(volume: &str, why: String, remedies: Vec<Remedy>) -> Found {
-    let cause = super::Cause::ClusterVolume {
+    let cause = wait::Cause::ClusterVolume {
         volume: volume.to_owned(),
         why,
         is_on_down_node: matches!(remedies.first(), Some(Remedy::StartNode { .. })),
