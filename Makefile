@@ -47,7 +47,7 @@ DEMO_BUILD = $(CARGO) build $(DEV) $(PROGRAMS:%=--bin %) --bin demo --examples
 
 demo: deps
 	@test -e $(TARGET_DIR)/debug/demo || \
-		echo "The first build takes 7 to 13 minutes on two cores. Later runs start at once."
+		echo "The first build takes several minutes. Later runs start at once."
 	$(DEMO_BUILD)
 	@$(TARGET_DIR)/debug/demo
 
