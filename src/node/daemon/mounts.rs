@@ -22,13 +22,14 @@ const DOCKER_SOCKET: &str = "/run/docker.sock";
 
 /// Returns the names of the running containers that mount a former Docker socket.
 pub async fn stale_containers(engine: &Upstream) -> anyhow::Result<Vec<String>> {
-    check(engine, &[], None).await
+    // Without a manager, no container is killed.
+    kill_tasks_with_dead_socket(engine, &[], None).await
 }
 
 /// Kills the task containers whose mount of the Docker socket or of `api_sockets` is dead, if
 /// `manager` is sure to replace them. Returns the names of all other containers that mount a former
 /// socket, except those of jobs: a job ends by itself, and replacing its task would run it again.
-pub(crate) async fn check(
+pub(crate) async fn kill_tasks_with_dead_socket(
     engine: &Upstream,
     api_sockets: &[PathBuf],
     manager: Option<Channel>,

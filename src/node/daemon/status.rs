@@ -248,7 +248,7 @@ impl StatusTask<'_> {
 
         // A failure here is not a failure to pair.
         let manager = self.node.manager().map(|running| running.channel.clone());
-        match pairing.check_mounts(manager).await {
+        match pairing.kill_tasks_with_dead_socket(manager).await {
             Ok(names) => self.update_silently(|status| status.stale_mounts = names),
             Err(error) => tracing::warn!(%error, "cannot check the mounts of the Docker socket"),
         }

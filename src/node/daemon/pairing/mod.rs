@@ -8,11 +8,12 @@
 //! After a restore, the Engine instead joins as the node that the backup has for this host.
 //!
 //! [`decision`] says whether the Engine joins, leaves or is refused, and why. This module gathers
-//! the facts for that, acts on the result, and saves it in a [`PairRecord`].
+//! the facts for that, acts on the result, and has [`Saved`] keep it in a [`PairRecord`].
 
 mod decision;
 pub(super) mod error;
 mod requests;
+mod saved;
 mod swarm_info;
 mod volume_watch;
 
@@ -31,7 +32,7 @@ use tonic::transport::Channel;
 
 use super::launch::{Launch, find_manager};
 use super::mounts::{self, text};
-use super::pair_record::{PairRecord, Paired};
+use super::pair_record::PairRecord;
 use super::settings::Settings;
 use super::volumes::VolumeChecker;
 use crate::api::admin::nodes_client::NodesClient;
@@ -57,6 +58,7 @@ use error::{PairError, RESTART_ENGINE};
 use requests::{
     engine_token, lacks_leader, manager_status, redirect_tasks, replacement_token, worker_token,
 };
+use saved::Saved;
 use swarm_info::SwarmInfo;
 
 /// The list of the Engine's containers that belong to tasks, including stopped ones.
@@ -73,6 +75,7 @@ impl plugins::Engine for Upstream {
 pub(crate) struct Pairing {
     engine: Upstream,
     state_dir: Arc<StateDir>,
+    saved: Saved,
     /// The paths of this process's Docker API sockets.
     api_sockets: Vec<PathBuf>,
     migrating: AtomicBool,
@@ -91,6 +94,7 @@ impl Pairing {
     ) -> Pairing {
         Pairing {
             engine,
+            saved: Saved::new(Arc::clone(&state_dir)),
             state_dir,
             api_sockets,
             migrating: AtomicBool::new(false),
@@ -121,7 +125,7 @@ impl Pairing {
     /// Returns the state of a worker's Engine. Fails if the Engine lacks its data root.
     async fn check_worker(&self) -> anyhow::Result<SwarmInfo> {
         let swarm = self.swarm_info().await?;
-        let settings = Settings::load(&self.state_dir)?;
+        let settings = self.saved.read()?;
         if swarm.is_inactive() {
             // Only a manager can pair with an Engine that was joined by hand.
             let commands = [
@@ -258,9 +262,7 @@ impl Pairing {
             .await?;
 
         // Record what the Engine reports. It can be paired only once it has a node ID.
-        let mut settings = Settings::load(&self.state_dir)?;
-        settings.pair.data_root = Some(swarm.data_root.path().to_owned());
-        settings.save(&self.state_dir)?;
+        let mut settings = self.saved.set_data_root(swarm.data_root.path())?;
         *self.stale_address.lock() = swarm.stale_address(&settings, advertise.ip());
 
         if swarm.node_id.is_empty() && swarm.local_node_state == "error" {
@@ -324,7 +326,7 @@ impl Pairing {
     ) -> anyhow::Result<SwarmInfo> {
         let ip = advertise.ip();
         let swarm = self.swarm_info().await?;
-        let settings = Settings::load(&self.state_dir)?;
+        let settings = self.saved.read()?;
         let decision = self
             .decide(manager, &settings.pair, &swarm, config, local_addr, ip)
             .await;
@@ -419,8 +421,9 @@ impl Pairing {
 
         if settings.initial_availability.is_none() {
             let swarmd = tokio::time::timeout(RPC_TIMEOUT, get_node(manager, node_id)).await??;
-            settings.initial_availability = Some(swarmd.spec().availability);
-            settings.save(&self.state_dir)?;
+            *settings = self
+                .saved
+                .set_initial_availability(swarmd.spec().availability)?;
         }
 
         // If the state directory has moved to another host, the former Engine may still be running.
@@ -559,7 +562,7 @@ impl Pairing {
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
     pub(crate) async fn leave(&self) -> anyhow::Result<()> {
-        let record = Settings::load(&self.state_dir)?.pair;
+        let record = self.saved.read()?.pair;
         let swarm = self.swarm_info().await?;
         let is_ours = record.is_joining || record.is_node(&swarm.node_id);
         if is_ours && !swarm.is_inactive() && !swarm.control_available {
@@ -583,13 +586,13 @@ impl Pairing {
         volume_watch::check_awaited(&self.engine, &self.state_dir, manager).await
     }
 
-    /// Replaces the tasks that mount a dead Docker socket. Returns the names of the other
-    /// containers that mount a former one.
-    pub(crate) async fn check_mounts(
+    /// Kills the tasks that mount a dead Docker socket, so that they are replaced. Returns the names
+    /// of the other containers that mount a former one.
+    pub(crate) async fn kill_tasks_with_dead_socket(
         &self,
         manager: Option<Channel>,
     ) -> anyhow::Result<Vec<String>> {
-        mounts::check(&self.engine, &self.api_sockets, manager).await
+        mounts::kill_tasks_with_dead_socket(&self.engine, &self.api_sockets, manager).await
     }
 
     async fn join(
@@ -601,9 +604,7 @@ impl Pairing {
         availability: &str,
     ) -> anyhow::Result<SwarmInfo> {
         // Record the join first. After a crash, this tells our pause from an operator's.
-        let mut settings = Settings::load(&self.state_dir)?;
-        settings.pair.is_joining = true;
-        settings.save(&self.state_dir)?;
+        let settings = self.saved.set_joining(true)?;
 
         let mut listen = SocketAddr::new(config.listen_remote.ip(), pair::ENGINE_PORT);
         if listen.ip().is_unspecified() {
@@ -623,8 +624,8 @@ impl Pairing {
 
         if let Err(error) = self.engine.post("/swarm/join", Some(request)).await {
             // After a timeout, the Engine continues to join in the background.
-            settings.pair.is_joining = !self.swarm_info().await?.is_inactive();
-            settings.save(&self.state_dir)?;
+            let is_joining = !self.swarm_info().await?.is_inactive();
+            self.saved.set_joining(is_joining)?;
             return Err(error.into());
         }
         fail::fail_point!("pair::joined");
@@ -676,20 +677,7 @@ impl Pairing {
             tracing::warn!(path = ?swarm.data_root.path(), %error, "cannot mark Docker's directory");
         }
 
-        // An earlier mark still counts after a failure, whose cause may be the loss of the disk.
-        let mut settings = Settings::load(&self.state_dir)?;
-        let former = settings.pair.paired.as_ref();
-        let was_marked = former.is_some_and(|it| it.is_marked && it.node_id == swarm.node_id);
-        settings.pair = PairRecord {
-            paired: Some(Paired {
-                node_id: swarm.node_id.clone(),
-                daemon_id: Some(swarm.daemon_id),
-                is_marked: was_marked || marked.is_ok(),
-            }),
-            data_root: Some(swarm.data_root.path().to_owned()),
-            is_joining: false,
-        };
-        settings.save(&self.state_dir)?;
+        self.saved.set_paired(&swarm, marked.is_ok())?;
         Ok(swarm.node_id)
     }
 
@@ -753,6 +741,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::node::daemon::pair_record::Paired;
 
     /// The Engine of the node `n1` and its data root, as a pairing leaves them.
     struct Host {
