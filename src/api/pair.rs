@@ -8,6 +8,8 @@
 
 use std::net::SocketAddr;
 
+use strum_macros::{EnumString, IntoStaticStr};
+
 use super::ids::has_id_prefix;
 use super::naming::{lower, node_name};
 use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
@@ -30,12 +32,35 @@ pub const MIGRATION_PORT: u16 = 2378;
 /// The [`join_addr`] of an Engine whose data directory cannot be read. Not a valid address.
 pub(crate) const JOIN_ADDR_UNKNOWN: &str = "unknown";
 
-/// The status message of the former node of a paired Engine.
-pub(crate) const MESSAGE_RETIRED: &str = "the Engine has joined again as a new node";
+/// A reason for which an Engine is down, and on which rules depend.
+///
+/// SwarmKit's `NodeStatus` has no field for a reason, and Docker's managers must be able to
+/// replicate it. So the value is stored as the status message. These sentences are therefore a
+/// stored format that other versions read, and must never be reworded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString, IntoStaticStr)]
+pub(crate) enum DownReason {
+    /// See [`is_retired`].
+    #[strum(serialize = "the Engine has joined again as a new node")]
+    Retired,
+    /// See [`is_locked_out`].
+    #[strum(serialize = "its manager is locked or stopped, and its containers are still running")]
+    LockedOut,
+}
 
-/// The status message of an Engine that is [locked out](is_locked_out).
-pub(crate) const MESSAGE_LOCKED_OUT: &str =
-    "its manager is locked or stopped, and its containers are still running";
+impl DownReason {
+    pub(crate) fn decode(message: &str) -> Option<DownReason> {
+        message.parse().ok()
+    }
+
+    /// Returns the status message that stores this reason.
+    pub(crate) fn encode(self) -> &'static str {
+        self.into()
+    }
+
+    fn of(node: &Node) -> Option<DownReason> {
+        DownReason::decode(&node.status().message)
+    }
+}
 
 const KEY_PREFIX: &str = "swarmmanager.pair.";
 const ENGINE_KEY: &str = "swarmmanager.pair.engine";
@@ -87,14 +112,14 @@ pub fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
 
 /// Returns whether a node is down because its Engine now has another node ID.
 pub(crate) fn is_retired(node: &Node) -> bool {
-    node.status().message == MESSAGE_RETIRED
+    DownReason::of(node) == Some(DownReason::Retired)
 }
 
 /// Returns whether a node is an Engine that is down only because autolock refuses it a session
 /// until the manager of its host is unlocked. The Engine has not restarted, so its containers run
 /// on, and it cannot be told to stop them.
 pub(crate) fn is_locked_out(node: &Node) -> bool {
-    node.status().message == MESSAGE_LOCKED_OUT
+    DownReason::of(node) == Some(DownReason::LockedOut)
 }
 
 /// Returns whether `reference` is the hostname, the name or an ID prefix of a host. The host of a
@@ -263,5 +288,24 @@ fn entry(key: &str, val: &str) -> IndexEntry {
     IndexEntry {
         key: key.to_owned(),
         val: val.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_keep_the_form_that_earlier_versions_have_stored() {
+        let retired = "the Engine has joined again as a new node";
+        let locked = "its manager is locked or stopped, and its containers are still running";
+        for (reason, stored) in [
+            (DownReason::Retired, retired),
+            (DownReason::LockedOut, locked),
+        ] {
+            assert_eq!(DownReason::decode(stored), Some(reason));
+            assert_eq!(reason.encode(), stored);
+        }
+        assert_eq!(DownReason::decode("heartbeat missed"), None);
     }
 }

@@ -8,7 +8,7 @@ use goldenscript::ArgumentConsumer;
 use crate::api::defaults::update_config;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::STACK_LABEL;
-use crate::api::pair::MESSAGE_LOCKED_OUT;
+use crate::api::pair::DownReason;
 use crate::api::task;
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::mount::{Type as MountType, VolumeOptions};
@@ -51,8 +51,10 @@ pub(crate) fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -
             other => {
                 let status = node.status.get_or_insert_default();
                 if other == "locked" {
-                    MESSAGE_LOCKED_OUT.clone_into(&mut status.message);
-                } else if status.message == MESSAGE_LOCKED_OUT {
+                    DownReason::LockedOut
+                        .encode()
+                        .clone_into(&mut status.message);
+                } else if status.message == DownReason::LockedOut.encode() {
                     status.message.clear();
                 }
                 status.state = match other {

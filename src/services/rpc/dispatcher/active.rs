@@ -420,7 +420,8 @@ impl ActiveTerm {
     pub(super) fn lock_out(&self, node_id: &str) {
         self.with_registry(|registry| {
             if registry.lock_out(node_id, Instant::now() + LOCKOUT_GRACE) {
-                self.queue_node_state(&node_id.into(), NodeState::Down, pair::MESSAGE_LOCKED_OUT);
+                let message = pair::DownReason::LockedOut.encode();
+                self.queue_node_state(&node_id.into(), NodeState::Down, message);
             }
         });
     }

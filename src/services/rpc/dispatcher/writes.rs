@@ -15,9 +15,10 @@ use super::counters::SCHEDULING_DELAY;
 use super::error::DispatcherError;
 use super::registry::Registry;
 use super::registry::duplicate_node::Duplicate;
+use crate::api::pair::DownReason;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, TaskStatus};
-use crate::api::{pair, task, time};
+use crate::api::{task, time};
 use crate::services::model::csi::state::confirm_unpublished;
 use crate::services::model::facts::{Interruption, TaskFacts};
 use crate::services::model::restore::Inventory;
@@ -210,10 +211,11 @@ pub(crate) fn updated_node(
 ) -> Option<Node> {
     let old_status = node.status();
     let new_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
+    let is_locked_out = DownReason::decode(update.message) == Some(DownReason::LockedOut);
     let status = NodeStatus {
         state: update.state as i32,
         message: match duplicate {
-            Some(duplicate) if update.message != pair::MESSAGE_LOCKED_OUT => duplicate.to_string(),
+            Some(duplicate) if !is_locked_out => duplicate.to_string(),
             _ => update.message.to_owned(),
         },
         addr: new_addr.unwrap_or(&old_status.addr).clone(),

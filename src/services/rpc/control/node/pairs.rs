@@ -207,7 +207,7 @@ pub(super) fn retire(tx: &mut Tx, former_id: &str) -> ControlResult<()> {
     if let Some(mut node) = tx.get::<Node>(former_id)?.map(Arc::unwrap_or_clone) {
         let status = node.status.get_or_insert_default();
         status.set_state(State::Down);
-        status.message = pair::MESSAGE_RETIRED.to_owned();
+        status.message = pair::DownReason::Retired.encode().to_owned();
         tx.update(node)?;
     }
     Ok(tx.delete_record::<EngineHost>(former_id)?)

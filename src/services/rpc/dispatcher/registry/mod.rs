@@ -28,7 +28,7 @@ use self::session::{EndReason, LiveSession};
 use super::deadline::Reason;
 use super::error::DispatcherError;
 use super::settings::{GRACE_PERIODS, RATE_LIMIT_COUNT};
-use crate::api::pair::MESSAGE_LOCKED_OUT;
+use crate::api::pair::DownReason;
 
 /// Status message after a missed heartbeat.
 pub(crate) const MESSAGE_LATE: &str = "heartbeat missed";
@@ -517,7 +517,7 @@ impl Registry {
                 Presence::Registered(_) | Presence::Unknown
                     if self.lockouts.contains_key(&node_id) =>
                 {
-                    MESSAGE_LOCKED_OUT
+                    DownReason::LockedOut.encode()
                 }
                 Presence::Registered(_) => MESSAGE_TIMEOUT,
                 Presence::Unknown => MESSAGE_TIMEOUT_UNKNOWN,
