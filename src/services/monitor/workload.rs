@@ -30,7 +30,7 @@ use crate::services::model::engine_key;
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::finder::Waits;
 use crate::services::model::progress::{Nodes, Progress, TaskScan, earlier_replicas};
-use crate::services::model::remedy::{NodeNames, Remedy};
+use crate::services::model::remedy::NodeNames;
 use crate::services::model::restore;
 use crate::services::model::rollout::dependencies::{self, Ignored};
 use crate::services::model::rollout::earlier::EarlierReplicas;
@@ -145,12 +145,8 @@ impl ServiceFacts {
         waits: &Waits<'_>,
         nodes: &Nodes,
     ) -> Result<(), StoreError> {
-        if let Some(mut wait) = waits.of_held(&self.service)? {
-            if wait.is_for_command() {
-                wait.avoids_outage = self.progress.running >= self.expected_running();
-                let service = self.name().to_owned();
-                wait.remedies = vec![Remedy::Explain { service }];
-            }
+        let lacks_replicas = self.progress.running < self.expected_running();
+        if let Some(wait) = waits.of_held_replicas(&self.service, lacks_replicas)? {
             self.waits.push((1, wait));
         }
 

@@ -225,18 +225,41 @@ impl<'a> Waits<'a> {
         } else {
             Cause::EarlierCommand
         };
-        let mut wait = self.of(&task)?.unwrap_or_else(|| Wait {
+        Ok(Some(self.of(&task)?.unwrap_or_else(|| Wait {
             age: task::time_in_state(&task, self.now),
             task: Arc::clone(&task),
             cause,
             remedies: Vec::new(),
             avoids_outage: false,
             survey: None,
-        });
+        })))
+    }
 
+    /// Returns [the wait of a held service](Waits::of_held) as it affects the service's own
+    /// replicas. `lacks_replicas` means that fewer of them run than should.
+    pub(crate) fn of_held_replicas(
+        &self,
+        service: &Service,
+        lacks_replicas: bool,
+    ) -> Result<Option<Wait>, StoreError> {
+        let Some(command) = self.of_held(service)? else {
+            return Ok(None);
+        };
+
+        // A command that merely takes long matters only while replicas are missing.
+        if command.is_for_command() {
+            let service = service.spec().annotations().name.clone();
+            return Ok(Some(Wait {
+                avoids_outage: !lacks_replicas,
+                remedies: vec![Remedy::Explain { service }],
+                ..command
+            }));
+        }
         let counts = self.view.task_counts_of_service(&service.id);
-        wait.avoids_outage = counts.sum(|_, state| state == task::RUNNING) > 0;
-        Ok(Some(wait))
+        Ok(Some(Wait {
+            avoids_outage: counts.sum(|_, state| state == task::RUNNING) > 0,
+            ..command
+        }))
     }
 
     fn serving_predecessor(
