@@ -1,33 +1,74 @@
 //! Rolling updates and rollbacks.
 //!
-//! A *slot* is one replica of a service, or one node of a global service. A task or its slot is
-//! *outdated* if the task does not match the service's spec. An update proceeds as follows:
+//! A *slot* is one replica of a service, or one node of a global service. An update gives each
+//! outdated slot a *turn*, a few at a time, and then monitors its new task. Each slot is in exactly
+//! one [`State`](slot::State):
 //!
-//! - After reconciling a service, the orchestrator has it *surveyed*, that is, scanned for outdated
-//!   slots ([`UpdateResults::survey`]).
-//! - Outdated slots start a [`Run`], the state machine of one update. It replaces them a few at a
-//!   time, monitors the new tasks and records the outcome as the service's [`Phase`].
-//! - A run acts through *steps* of one transaction each. In each orchestrator pass,
-//!   [`Updates::plan`] takes the steps that are due, `execute` performs them and
-//!   [`Updates::settle`] passes their results to the runs.
+//! ```text
+//!          parallelism allows        the step leaves          the task
+//!  Outdated ────────────────▶ Writing ──────────────▶ Starting ───────▶ Settling
+//!     │                        ▲ │ ▲    a new task       │       runs    │  │
+//!     └─ exempt ─▶ Due ────────┘ │ └─────────────────────│───────────────┘  │
+//!                   ▲            │     after 0.5 s       │                  │
+//!                   └────────────│───────────────────────┴──────────────────┘
+//!                                │ the turn is over        the task is stopped
+//!               the task runs    ▼
+//!  Restarting ─────────────▶ Monitored ──────────────▶ Passed
+//!                                     after the monitor period
 //!
-//! Invariants:
+//!  Starting, Settling, Restarting, Monitored ─── the task fails ───▶ Failed
+//! ```
 //!
-//! - No more slots are in progress than the policy allows, including those a previous leader began.
-//! - A slot has at most one old task that is still running and one new task that is starting.
-//! - A new task replaces the old one, and frees its slot's share of the parallelism, only once it
-//!   has *settled*: stayed running for `SETTLING_TIME` on a node that is ready.
-//! - A slot that has outlasted the monitor period no longer fails the update, under any leader.
-//! - An update completes only after its tasks have run for the monitor period, apart from the
-//!   failures that the policy tolerates.
-//! - Each step rereads its slot, so an update can be interrupted anywhere.
-//! - A run handles a task event without scanning the service's tasks.
+//! | State | The slot | Counts towards the parallelism |
+//! |---|---|---|
+//! | `Outdated` | waits for its turn | No |
+//! | `Due` | needs a step: it is exempt, or its new task was stopped, as by a drain | Unless exempt |
+//! | `Writing` | has a step under way, which is one transaction | Unless exempt |
+//! | `Starting` | has a new task that is not running yet | Unless exempt |
+//! | `Settling` | has a new task that must stay up for half a second, on a ready node | Yes |
+//! | `Restarting` | has got a new task outside its turn, as by a restart, a move or scaling | No |
+//! | `Monitored` | has a new task that must stay up for the rest of the monitor period | No |
+//! | `Passed` | has outlasted that period, and can no longer fail the update | No |
+//! | `Failed` | has had a new task that exited or was rejected before then | No |
+//! | `Untouched` | has needed nothing | No |
+//!
+//! A slot is *exempt* if nothing serves there, so that updating it costs no availability: its task
+//! has no node, is on a down node, or is an unavailable member of a service with a disruption
+//! budget. For example, the update of `etcd.1` may be waiting until the crashed `etcd.3` is back,
+//! so `etcd.3` must not queue behind it.
+//!
+//! # How an update ends
+//!
+//! It completes once every slot is `Passed`, `Failed` or `Untouched`. It pauses for one of three
+//! reasons, and for the first two its status names the task:
+//!
+//! 1. **Too many slots have failed:** a larger share of those to update than `max_failure_ratio`,
+//!    which by default means one. A slot counts as failed even if its restart runs, or it gets a turn
+//!    later.
+//! 2. **The deadline has passed.** With the label `swarmmanager.update-deadline`, the update has
+//!    waited that long for a task to start or settle, and no slot's turn has ended meanwhile.
+//! 3. **The store has rejected a step.**
+//!
+//! In the first two cases, the failure action `continue` goes on instead, and `rollback` rolls back.
+//! A rollback is never rolled back: it pauses. A failed release command pauses its service before
+//! the update begins, which is the work of [`jobs`](super::jobs).
+//!
+//! # The parts
+//!
+//! Three sources record facts in a [`Slot`](slot::Slot), which is then classified again: the
+//! [`survey`] that follows each reconciliation of the service, the result of a [`step`], and task
+//! events. An event carries its task, so it costs no read. A [`Run`] chooses the next steps from the
+//! states of its [`slots`]. In each pass of the orchestrator, [`Updates::plan`] takes the steps that
+//! are due, [`execute`] performs them, and [`Updates::settle`] hands back their results.
+//!
+//! Each step rereads its slot, so an update can be interrupted anywhere. A new leader learns from
+//! its survey which slots were starting, and which have passed or failed.
 
-mod awaited;
 pub(crate) mod metrics;
-mod monitor;
 mod run;
 mod slot;
+mod slots;
+mod step;
 mod survey;
 
 use std::collections::{BTreeSet, HashMap};
@@ -39,12 +80,11 @@ use tokio::time::Instant;
 use crate::api::task::{self, RUNNING};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{Now, read_tasks, update_in_batches};
-use crate::services::model::rollout::{is_in_progress, policy, write_status};
+use crate::services::model::rollout::is_in_progress;
 use crate::services::model::tasks::lifecycle::TaskFactory;
-use crate::services::model::workload::Phase;
-use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
-use run::{Run, Step};
-use slot::Progress;
+use crate::storage::{Action, By, ReadTx, Store, StoreError};
+use run::Run;
+use step::{Outcome, Step};
 use survey::Survey;
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
@@ -85,28 +125,9 @@ impl Updates {
             }
         })?;
 
-        for (service_id, run) in &mut self.runs {
-            let service = view.get::<Service>(service_id)?;
-            if service.is_none_or(|service| !run.targets_spec_of(&service)) {
-                run.supersede();
-            }
-            run.requeue_in_flight(now.instant);
-
-            // Replay the current state of each tracked task in place of the events that were lost.
-            for id in run.task_ids() {
-                match view.get::<Task>(&id)? {
-                    Some(task) => run.observe(&task, Action::Update, now.instant),
-                    None => {
-                        let deleted = Task {
-                            id,
-                            ..Task::default()
-                        };
-                        run.observe(&deleted, Action::Remove, now.instant);
-                    }
-                }
-            }
+        for run in self.runs.values_mut() {
+            run.reload(view, now.instant)?;
         }
-
         let service_ids: Vec<String> = self.runs.keys().cloned().collect();
         for service_id in service_ids {
             self.reschedule(&service_id, now.instant);
@@ -183,15 +204,7 @@ impl Updates {
         for (PlannedStep { service, step }, outcome) in update_results.outcomes {
             let service_id = &service.id;
             if let Some(run) = self.runs.get_mut(service_id) {
-                run.clear_in_flight();
-                match (step, outcome) {
-                    (_, Some(Outcome::Superseded)) => run.supersede(),
-                    (Step::Status(change), _) => run.status_written(&change),
-                    (step, Some(Outcome::Slot(progress))) => {
-                        run.step_done(step, Some(&progress), now.instant)
-                    }
-                    (step, _) => run.step_done(step, None, now.instant),
-                }
+                run.observe_step(step, outcome, now.instant);
             }
             changed_services.insert(service_id.clone());
         }
@@ -219,24 +232,12 @@ impl Updates {
         let was_in_progress = self.to_resume.remove(&service_id);
 
         if let Some(run) = self.runs.get_mut(&service_id)
-            && !run.is_finished()
-            && run.targets_spec_of(&survey.service)
+            && run.continues_with(&survey.service)
         {
-            // Have the update write the service's status anew in two cases. If the status is
-            // missing, no final status could be written. If it says "in progress" but this update
-            // would write no final status, nothing would ever end that state.
-            let would_stay_in_progress =
-                policy::is_in_progress(&survey.service) && !run.writes_status;
-            if Phase::of(&survey.service) == Phase::Pending || would_stay_in_progress {
-                run.requeue_begin_status();
-            }
-
-            run.monitor_existing(&survey.up_to_date, now);
-            run.add_slots(survey.outdated, survey.uncounted);
-            return;
+            return run.observe_survey(&survey, now);
         }
 
-        let is_resumed = was_in_progress && policy::is_in_progress(&survey.service);
+        let is_resumed = was_in_progress && is_in_progress(&survey.service);
         match Run::begin(survey, is_resumed, now) {
             Some(run) => self.runs.insert(service_id, run),
             None => self.runs.remove(&service_id),
@@ -245,7 +246,7 @@ impl Updates {
 
     fn forward_to_run(&mut self, task: &Task, action: Action, now: Instant) {
         if let Some(run) = self.runs.get_mut(&task.service_id) {
-            run.observe(task, action, now);
+            run.observe_task(task, action, now);
             self.reschedule(&task.service_id, now);
         }
     }
@@ -292,14 +293,6 @@ pub(crate) struct UpdateResults {
     surveys: Vec<Survey>,
 }
 
-#[derive(Debug)]
-enum Outcome {
-    StatusWritten,
-    Slot(Progress),
-    /// The service has been changed or removed since this rolling update began.
-    Superseded,
-}
-
 /// Executes the writes of rolling updates. The orchestrator calls this before it restarts tasks and
 /// scales services, so that tasks created after a rollback use the restored spec.
 pub(super) async fn execute(
@@ -307,8 +300,8 @@ pub(super) async fn execute(
     steps: Vec<PlannedStep>,
     factory: &TaskFactory,
 ) -> Result<UpdateResults, StoreError> {
-    let outcomes = update_in_batches(store, steps, "update a service", |tx, step| {
-        perform(tx, step, factory)
+    let outcomes = update_in_batches(store, steps, "update a service", |tx, planned| {
+        step::perform(tx, &planned.service, &planned.step, factory)
     })
     .await?;
     Ok(UpdateResults {
@@ -334,30 +327,5 @@ impl UpdateResults {
         .await?;
         self.surveys.push(survey);
         Ok(())
-    }
-}
-
-fn perform(
-    tx: &mut Tx,
-    planned: &PlannedStep,
-    factory: &TaskFactory,
-) -> Result<Outcome, StoreError> {
-    let service = tx.get::<Service>(&planned.service.id)?;
-    let Some(service) = service.filter(|service| policy::same_target(service, &planned.service))
-    else {
-        return Ok(Outcome::Superseded);
-    };
-
-    match &planned.step {
-        Step::Slot(slot) | Step::Uncounted(slot) => {
-            slot::advance(tx, &service, slot, None, factory).map(Outcome::Slot)
-        }
-        Step::Settled { slot, task_id } => {
-            let settled = Some(task_id.as_str());
-            slot::advance(tx, &service, slot, settled, factory).map(Outcome::Slot)
-        }
-        Step::Status(change) => {
-            write_status(tx, &service, change, factory.now).map(|()| Outcome::StatusWritten)
-        }
     }
 }

@@ -1,29 +1,20 @@
-//! The state machine of one update.
+//! One update: which slot gets the next step, and how the update ends.
 //!
-//! A [`Run`] replaces a service's outdated tasks slot by slot. It issues [`Step`]s, tracks the new
-//! tasks and decides the outcome, without I/O or reading a clock.
-//!
-//! The policy's parallelism limits how many slots are in progress. An *uncounted* slot is exempt:
-//! nothing serves there, so updating it costs no availability. Its task has no node, or is on a
-//! down node, or is an unavailable member of a service with a disruption budget. For example, the
-//! update of `etcd.1` may be waiting until the crashed `etcd.3` is back, so `etcd.3` must not queue
-//! behind it.
-//!
-//! A *cleanup run* begins if outdated or duplicate tasks are found after the update has ended. It
-//! replaces or stops them without changing the update status.
+//! A [`Run`] does no I/O and reads no clock. A *cleanup run* begins if outdated or duplicate tasks
+//! are found after the update has ended. It replaces or stops them without changing the status.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::awaited::AwaitedTasks;
 use super::metrics::{self, GaugeGuard};
-use super::monitor::Monitor;
-use super::slot::Progress;
-use super::survey::Survey;
+use super::slot::{Report, Slot, State};
+use super::slots::Slots;
+use super::step::{Outcome, Progress, Step};
+use super::survey::{Found, Priority, Survey, Unstarted};
 use crate::api::task::{self, RUNNING};
 use crate::api::types::update_config::FailureAction;
 use crate::api::types::{Service, Task};
@@ -34,10 +25,9 @@ use crate::services::model::rollout::fallback::is_restarted_fallback;
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::policy::{self, Policy};
 use crate::services::model::rollout::status::StatusChange;
-use crate::services::model::tasks::history::is_own_failure;
 use crate::services::model::tasks::lifecycle::{SETTLING_TIME, SlotKey};
 use crate::services::model::workload::Phase;
-use crate::storage::Action;
+use crate::storage::{Action, ReadTx, StoreError};
 
 /// Interval at which an update without progress logs a warning.
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -46,224 +36,181 @@ const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// status, and version 20.10 reports a plain success unless it has seen the rollback in progress.
 const ROLLBACK_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// A step of a rolling update, executed as one transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
-    Status(StatusChange),
-    /// Starts or continues the update of a slot, counted towards parallelism.
-    Slot(SlotKey),
-    /// Updates a slot without counting it towards parallelism.
-    Uncounted(SlotKey),
-    /// Finishes the update of a replica whose new task has run for long enough to count as
-    /// available.
-    Settled {
-        slot: SlotKey,
-        task_id: String,
-    },
-}
-
 /// One update in progress.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(super) struct Run {
     /// The service as it was when the update began.
     pub service: Arc<Service>,
     policy: Policy,
-    /// Number of slots to replace when the update began: the denominator of the failure ratio.
+    slots: Slots,
+    /// Number of slots to replace when the update began.
     total_slots: usize,
-
-    /// The `UPDATING` status has not been written yet.
-    begin_status_pending: bool,
-    /// Whether a final update status is written. False if the service's update has already ended,
-    /// and only leftover tasks are being replaced.
-    pub writes_status: bool,
-
-    queues: SlotQueues,
-    /// The replica updates whose transactions are being executed.
-    in_flight: Vec<Step>,
-    awaited: AwaitedTasks,
-
     /// The end of the update delay of each recently finished slot, ascending. A slot counts towards
-    /// parallelism until its delay ends.
+    /// the parallelism until its delay ends.
     delay_ends: VecDeque<Instant>,
-    monitor: Monitor,
-    /// Whether a task with an old revision was created since the last scan for outdated slots, as
-    /// when a stopped service is started. The update must not complete before the next scan.
-    awaits_survey: bool,
     /// The earliest time at which the update may be reported as complete.
     earliest_end: Instant,
+    /// Whether a task with an old revision was created since the last scan, as when a stopped
+    /// service is started. The update must not complete before the next scan.
+    awaits_survey: bool,
+
+    /// Whether the `UPDATING` status has yet to be written.
+    is_begin_due: bool,
+    /// False in a cleanup run.
+    writes_status: bool,
     /// The final status. Once it is set, no further slots are updated.
     outcome: Option<StatusChange>,
-    finished: bool,
+    is_finished: bool,
     stall: StallTimer,
     _running_gauge: GaugeGuard,
-}
-
-/// The replicas that a rolling update has yet to act on. The queues are served in field order.
-#[derive(Debug)]
-struct SlotQueues {
-    /// Replicas whose update has begun, and that must be reconciled again.
-    to_recheck: VecDeque<SlotKey>,
-    /// Outdated slots that are exempt from the parallelism limit.
-    uncounted: VecDeque<SlotKey>,
-    /// Outdated slots that are waiting for free parallelism.
-    not_started: VecDeque<SlotKey>,
-}
-
-impl SlotQueues {
-    fn iter(&self) -> impl Iterator<Item = &SlotKey> {
-        self.to_recheck
-            .iter()
-            .chain(&self.uncounted)
-            .chain(&self.not_started)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.iter().next().is_none()
-    }
-
-    /// Exempts a queued slot from the parallelism limit, so that it is updated at once.
-    fn expedite(&mut self, slot: &SlotKey) {
-        if let Some(position) = self.not_started.iter().position(|queued| queued == slot)
-            && let Some(slot) = self.not_started.remove(position)
-        {
-            self.uncounted.push_back(slot);
-        }
-    }
 }
 
 /// The time for which an update has made no progress, for its warnings and its deadline.
 #[derive(Debug)]
 struct StallTimer {
-    /// Whether the update was waiting for a new task after its last state change.
+    /// Whether the update was waiting for a new task after its last change.
     was_waiting: bool,
     /// The time of the last progress or the start of the wait, whichever is later.
     progressed_at: Instant,
-    /// The time of the last stall warning or the last progress, whichever is later.
-    warned_at: Instant,
+    next_warning: Instant,
     /// Counts the run in the metric of stalled updates, from a warning until the next progress.
     gauge: Option<GaugeGuard>,
 }
 
 impl StallTimer {
-    fn new(now: Instant) -> StallTimer {
+    fn new(was_waiting: bool, now: Instant) -> StallTimer {
         StallTimer {
-            was_waiting: false,
+            was_waiting,
             progressed_at: now,
-            warned_at: now,
+            next_warning: now + STALL_WARNING_INTERVAL,
             gauge: None,
         }
     }
 
     fn record_progress(&mut self, now: Instant) {
-        self.progressed_at = now;
-        self.warned_at = now;
-        self.gauge = None;
-    }
-
-    fn record_warning(&mut self, now: Instant) {
-        self.warned_at = now;
-        self.gauge
-            .get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
-    }
-
-    fn next_warning(&self) -> Instant {
-        self.warned_at + STALL_WARNING_INTERVAL
+        *self = StallTimer::new(self.was_waiting, now);
     }
 }
 
 impl Run {
-    /// Starts a rolling update, or returns `None` if there is nothing to do or no task may be
-    /// replaced, as in a paused update.
+    /// Starts an update, or returns `None` if there is nothing to do or no task may be replaced, as
+    /// in a paused update.
     ///
     /// `is_resumed` means that the update began earlier, such as under another leader. The number
-    /// of replicas that were outdated then is unknown, so all are assumed to have been. A resumed
-    /// update also counts the failures that the stored tasks show.
-    pub(crate) fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
-        let in_progress = policy::is_in_progress(&survey.service);
-        if policy::blocks_replacement(&survey.service) || (survey.is_up_to_date() && !in_progress) {
+    /// of replicas that were outdated then is unknown, so all are assumed to have been.
+    pub(super) fn begin(survey: Survey, is_resumed: bool, now: Now) -> Option<Run> {
+        let (service, found) = (survey.service, survey.slots);
+        let is_in_progress = policy::is_in_progress(&service);
+        let has_work = is_in_progress || found.iter().any(|slot| slot.outdated.is_some());
+        if policy::blocks_replacement(&service) || !has_work {
             return None;
         }
 
-        let service = survey.service;
-        let slots_to_update =
-            survey.outdated.len() + survey.uncounted.len() + survey.starting.len();
-        let policy = Policy::of(&service, slots_to_update);
-        info!(
-            service = service.id,
-            name = service.spec().annotations().name,
-            slots = slots_to_update,
-            "updating"
-        );
+        let is_to_update = |slot: &&Found| {
+            slot.outdated.is_some() || matches!(slot.unstarted, Some(Unstarted::Replacement(_)))
+        };
+        let count = found.iter().filter(is_to_update).count();
+        let name = &service.spec().annotations().name;
+        info!(service = service.id, name, slots = count, "updating");
 
+        let is_pending = Phase::of(&service) == Phase::Pending;
+        let mut earliest_end = now.instant;
+        if policy::is_rolling_back(&service) {
+            earliest_end += ROLLBACK_TIME_MIN;
+        }
         let mut run = Run {
-            total_slots: if is_resumed {
-                survey.slot_count
-            } else {
-                slots_to_update
-            },
-            begin_status_pending: Phase::of(&service) == Phase::Pending,
-            writes_status: Phase::of(&service) == Phase::Pending || in_progress,
-            queues: SlotQueues {
-                to_recheck: VecDeque::new(),
-                uncounted: survey.uncounted.into(),
-                not_started: survey.outdated.into(),
-            },
-            in_flight: Vec::new(),
-            awaited: AwaitedTasks::default(),
-            delay_ends: VecDeque::new(),
-            monitor: Monitor::default(),
-            earliest_end: if policy::is_rolling_back(&service) {
-                now.instant + ROLLBACK_TIME_MIN
-            } else {
-                now.instant
-            },
-            awaits_survey: false,
-            outcome: None,
-            finished: false,
-            stall: StallTimer::new(now.instant),
-            _running_gauge: GaugeGuard::new(&metrics::RUNNING),
+            policy: Policy::of(&service, count),
             service,
-            policy,
+            slots: Slots::default(),
+            total_slots: if is_resumed { survey.slot_count } else { count },
+            delay_ends: VecDeque::new(),
+            earliest_end,
+            awaits_survey: false,
+            is_begin_due: is_pending,
+            writes_status: is_pending || is_in_progress,
+            outcome: None,
+            is_finished: false,
+            stall: StallTimer::new(/* was_waiting */ false, now.instant),
+            _running_gauge: GaugeGuard::new(&metrics::RUNNING),
         };
 
-        // Adopt the replacements that are already in progress, so that they count towards the
-        // parallelism limit and the failure ratio.
-        for (task_id, slot) in survey.starting {
-            run.awaited.add_counted(task_id, slot);
-        }
-        if is_resumed {
-            for (task_id, slot) in survey.up_to_date_unplaced {
-                run.awaited.add_uncounted(task_id, slot);
-            }
-            for (task_id, slot) in survey.failed {
-                run.monitor.add(&task_id, slot);
-                run.task_exited(&task_id);
-            }
-        }
-
-        // Tasks that already have the new spec must also outlast the monitor period.
-        run.monitor_existing(&survey.up_to_date, now);
-        for task in &survey.up_to_date {
-            let is_running = task::observed_state(task) == RUNNING;
-            if is_resumed && is_running && task::time_in_state(task, now.wall) < SETTLING_TIME {
-                run.await_settling(&task.id, SlotKey::of(task, &run.service), now.instant);
-            }
+        run.queue(found.iter(), now.instant);
+        for slot in &found {
+            run.adopt(slot, is_resumed, now);
         }
         Some(run)
     }
 
-    /// Monitors the up-to-date tasks that have not yet run for the monitor period, such as those
+    /// Takes over the work that is under way in a slot, so that it counts towards the parallelism
+    /// and the failure ratio.
+    fn adopt(&mut self, found: &Found, is_resumed: bool, now: Now) {
+        self.edit(&found.key, now.instant, |slot| match &found.unstarted {
+            Some(Unstarted::Replacement(id)) => slot.await_start(id, /* counts */ true),
+            Some(Unstarted::Unplaced(id)) if is_resumed => slot.await_start(id, false),
+            Some(Unstarted::Unplaced(_)) | None => {}
+        });
+        if is_resumed && let Some(task_id) = &found.failed_id {
+            self.edit(&found.key, now.instant, Slot::record_failure);
+            self.check_failure_ratio(task_id);
+        }
+        self.monitor_existing(found, now);
+
+        let is_settling = |task: &&Arc<Task>| {
+            task::is_serving(task) && task::time_in_state(task, now.wall) < SETTLING_TIME
+        };
+        if is_resumed && let Some(task) = found.new_tasks.iter().find(is_settling) {
+            let settle = |slot: &mut Slot| slot.await_settling(&task.id, now.instant);
+            self.edit(&found.key, now.instant, settle);
+        }
+    }
+
+    /// Takes in a later scan, which may find more outdated slots, as on nodes that were paused.
+    pub(super) fn observe_survey(&mut self, survey: &Survey, now: Now) {
+        // Write the status anew in two cases. If it is missing, no final status could be written.
+        // If it says "in progress" but this is a cleanup run, nothing would ever end that state.
+        let would_stay_in_progress = policy::is_in_progress(&survey.service) && !self.writes_status;
+        if Phase::of(&survey.service) == Phase::Pending || would_stay_in_progress {
+            self.is_begin_due = true;
+            self.writes_status = true;
+        }
+
+        for slot in &survey.slots {
+            self.monitor_existing(slot, now);
+        }
+
+        // A slot whose new task has ended is left to the restart policy.
+        let has_ended = |slot: &Found| slot.new_tasks.iter().any(|it| task::is_terminal(it));
+        let is_monitoring = self.writes_status;
+        let slots = survey.slots.iter();
+        self.queue(
+            slots.filter(|it| !(is_monitoring && has_ended(it))),
+            now.instant,
+        );
+        self.awaits_survey = false;
+    }
+
+    /// Queues the outdated slots by their priority.
+    fn queue<'a>(&mut self, found: impl Iterator<Item = &'a Found>, now: Instant) {
+        let outdated = found.filter_map(|it| Some((it.outdated?, &it.key)));
+        let mut outdated = Vec::from_iter(outdated);
+        outdated.sort();
+
+        for (priority, key) in outdated {
+            self.edit(key, now, |slot| slot.queue(priority != Priority::Exempt));
+        }
+    }
+
+    /// Monitors a slot's new tasks that have not yet run for the monitor period, such as those
     /// created by a restart or by a previous leader.
-    pub(crate) fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
+    fn monitor_existing(&mut self, found: &Found, now: Now) {
         if !self.writes_status {
             return;
         }
 
-        for task in tasks {
-            let slot = SlotKey::of(task, &self.service);
+        for task in &found.new_tasks {
             if task::is_terminal(task) {
                 // Wait until the task is restarted, and monitor its replacement instead.
-                self.awaited.add_exited(task.id.clone(), slot);
+                self.edit(&found.key, now.instant, |slot| slot.watch(&task.id));
                 continue;
             }
 
@@ -273,12 +220,12 @@ impl Run {
             if (is_running && remaining.is_zero()) || self.has_passed(task) {
                 continue;
             }
-
-            self.monitor.add(&task.id, slot);
-            if is_running && !self.awaited.is_settling(&task.id) {
-                self.monitor
-                    .record_running(&task.id, remaining, now.instant);
-            }
+            self.edit(&found.key, now.instant, |slot| {
+                slot.monitor(&task.id);
+                if is_running && !slot.awaits(&task.id) {
+                    slot.record(&task.id, Report::Running, remaining, now.instant);
+                }
+            });
         }
     }
 
@@ -287,315 +234,241 @@ impl Run {
         TaskFacts::longest_run(task) >= self.policy.monitor
     }
 
-    /// Starts the short period for which a new task must stay running to count as available, unless
-    /// it has begun. The task's monitor period cannot end before then.
-    fn await_settling(&mut self, task_id: &str, slot: SlotKey, now: Instant) {
-        self.monitor.suspend(task_id);
-        self.awaited.begin_settling(task_id, slot, now);
-    }
-
-    /// Returns the step that finishes the next replica whose new task now counts as available.
-    fn take_settled(&mut self, now: Instant) -> Option<Step> {
-        let (task_id, task) = self.awaited.pop_settled(now)?;
-        if task.was_uncounted {
-            self.uncounted_task_started(now);
+    /// Records an event in the slot of its task.
+    pub(super) fn observe_task(&mut self, task: &Task, action: Action, now: Instant) {
+        let key = SlotKey::of(task, &self.service);
+        let monitor = self.policy.monitor;
+        if action == Action::Remove {
+            return self.edit(&key, now, |slot| slot.forget(&task.id));
         }
-        let slot = task.slot;
-        Some(Step::Settled { slot, task_id })
+        self.awaits_survey |= action == Action::Create && is_restarted_fallback(task);
+
+        // Monitor each new task of this revision, and each that fails: its report may have come so
+        // late that a scan took it to have outlasted its monitor period.
+        let report = Report::of(task);
+        let is_news = action == Action::Create || report == Report::Failed { is_stopped: false };
+        let needs_monitor = is_news && self.writes_status && !self.has_passed(task);
+        let has_spec = needs_monitor && !is_outdated(&self.service, task, None);
+
+        // Under a disruption budget, update a replica at once when it goes down. The slot in
+        // progress may be waiting for that replica to become available again.
+        let goes_down = matches!(report, Report::Failed { .. })
+            || (report == Report::Stopped && task::observed_state(task) == RUNNING);
+        let is_urgent = goes_down && budget::limit(&self.service).is_some();
+
+        let failures = self.slots.tally().failed;
+        self.edit(&key, now, |slot| {
+            if is_urgent && slot.classify() == State::Outdated {
+                slot.exempt();
+            }
+            if has_spec || (needs_monitor && slot.awaits(&task.id)) {
+                slot.monitor(&task.id);
+            }
+            slot.record(&task.id, report, monitor, now);
+        });
+        if self.slots.tally().failed > failures {
+            self.check_failure_ratio(&task.id);
+        }
     }
 
-    /// Records an exit, and fails the run if the failure ratio is exceeded, unless the failure
-    /// action is `continue`.
-    fn task_exited(&mut self, task_id: &str) {
-        if self.monitor.record_exit(task_id)
-            && self.outcome.is_none()
-            && self.policy.on_failure != FailureAction::Continue
-            && self.exceeds_failure_ratio()
+    /// Records the result of a step, which is `None` if the store rejected its write.
+    pub(super) fn observe_step(&mut self, step: Step, outcome: Option<Outcome>, now: Instant) {
+        let monitor = self.policy.monitor;
+        match (step, outcome) {
+            (_, Some(Outcome::Superseded)) => self.is_finished = true,
+            (Step::Status(StatusChange::Begin), _) => self.is_begin_due = false,
+            (Step::Status(_), _) => self.is_finished = true,
+            (Step::Slot { key, .. }, Some(Outcome::Slot(progress))) => {
+                self.edit(&key, now, |slot| slot.end_step(&progress, monitor, now));
+            }
+            (Step::Slot { key, .. }, _) => {
+                self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
+                self.edit(&key, now, |slot| {
+                    slot.end_step(&Progress::Done, monitor, now)
+                });
+            }
+        }
+    }
+
+    /// Rereads the tracked tasks after events or the results of steps may have been lost.
+    pub(super) fn reload(&mut self, view: &ReadTx, now: Instant) -> Result<(), StoreError> {
+        let service = view.get::<Service>(&self.service.id)?;
+        self.is_finished |= service.is_none_or(|service| !self.continues_with(&service));
+
+        for key in self.slots.unfinished() {
+            let mut task_ids = Vec::new();
+            self.edit(&key, now, |slot| {
+                slot.repeat_step(now);
+                task_ids.extend(slot.task_ids().cloned());
+            });
+
+            for id in task_ids {
+                match view.get::<Task>(&id)? {
+                    Some(task) => self.observe_task(&task, Action::Update, now),
+                    None => self.edit(&key, now, |slot| slot.forget(&id)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records facts about a slot. If the slot thereby stops counting towards the parallelism, the
+    /// update delay begins. That is progress, and so is the end of an exempt slot's task.
+    fn edit(&mut self, key: &SlotKey, now: Instant, record: impl FnOnce(&mut Slot)) {
+        let (before, after) = self.slots.edit(key, now, record);
+        if before.counts() && !after.counts() {
+            self.stall.record_progress(now);
+            if !self.policy.delay.is_zero() {
+                // A delay that overflows the clock is ignored.
+                self.delay_ends.extend(now.checked_add(self.policy.delay));
+            }
+        } else if before == (State::Starting { counts: false })
+            && !matches!(after, State::Starting { .. } | State::Settling(_))
         {
-            self.fail(task_id);
+            self.stall.record_progress(now);
         }
     }
 
-    fn exceeds_failure_ratio(&self) -> bool {
-        let ratio = self.monitor.failed_slot_count() as f32 / self.slot_count() as f32;
-        ratio > self.policy.max_failure_ratio
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_finished
     }
 
-    fn slot_count(&self) -> usize {
-        self.total_slots.max(self.monitor.slot_count())
+    /// Returns true if the update is unfinished, and still valid for this version of its service.
+    pub(super) fn continues_with(&self, service: &Service) -> bool {
+        !self.is_finished && policy::same_target(&self.service, service)
     }
 
-    pub(crate) fn targets_spec_of(&self, service: &Service) -> bool {
-        policy::same_target(&self.service, service)
-    }
-
-    /// Queues the `UPDATING` status again, and makes the run write a final status when it ends.
-    /// This is needed if the stored status is missing, or would otherwise stay in progress forever.
-    pub(crate) fn requeue_begin_status(&mut self) {
-        self.begin_status_pending = true;
-        self.writes_status = true;
-    }
-
-    /// Adds slots that became outdated later, for example on nodes that were paused.
-    pub(crate) fn add_slots(&mut self, mut outdated: Vec<SlotKey>, mut uncounted: Vec<SlotKey>) {
-        self.awaits_survey = false;
-
-        let mut tracked: HashSet<&SlotKey> = self.queues.iter().collect();
-        tracked.extend(self.awaited.iter().map(|(_, slot)| slot));
-        let is_new = |slot: &SlotKey| !tracked.contains(slot) && !self.monitor.has_failed(slot);
-        outdated.retain(is_new);
-        uncounted.retain(is_new);
-
-        self.queues.not_started.extend(outdated);
-        self.queues.uncounted.extend(uncounted);
-    }
-
-    pub(crate) fn is_finished(&self) -> bool {
-        self.finished
-    }
-
-    /// Ends the update without writing a status, because the service was changed or removed.
-    pub(crate) fn supersede(&mut self) {
-        self.finished = true;
-    }
-
-    /// Returns when the update next has work, or `None` if its writes are in flight or nothing is
-    /// scheduled.
-    pub(crate) fn next_due(&self, now: Instant) -> Option<Instant> {
-        if !self.in_flight.is_empty() {
+    /// Returns when the update next has work, or `None` if its steps are being written or nothing
+    /// is scheduled.
+    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
+        let is_writing = |counts| self.slots.first(State::Writing { counts }).is_some();
+        if is_writing(true) || is_writing(false) {
             return None;
         }
-
-        let due_now = self.outcome.is_some()
-            || self.begin_status_pending
-            || !self.queues.to_recheck.is_empty()
-            || !self.queues.uncounted.is_empty()
-            || (!self.queues.not_started.is_empty() && self.free_parallelism() > 0);
-        if due_now {
+        if self.outcome.is_some() || self.is_begin_due || self.next_slot(0).is_some() {
             return Some(now);
         }
 
-        // Nothing can be done now, so wake up for the earliest timer.
-        let delay_expiry = self.delay_ends.front().copied();
-        let stall_warning = if self.may_stall() {
-            Some(self.stall.next_warning())
-        } else {
-            None
-        };
-        let completion = if self.all_slots_done() {
-            self.monitor_end(now)
-        } else {
-            None
-        };
-        let settling_end = self.awaited.next_settling_end();
-
         let times = [
-            delay_expiry,
-            stall_warning,
+            self.slots.next_to_settle().map(|(until, _)| until),
+            self.delay_ends.front().copied(),
+            self.is_waiting().then_some(self.stall.next_warning),
             self.deadline(),
-            completion,
-            settling_end,
+            self.completion(now),
         ];
         times.into_iter().flatten().min()
     }
 
-    /// Returns up to `steps_max` steps to execute now, and marks the slot steps as in flight.
-    pub(crate) fn take_steps(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
+    /// Returns up to `steps_max` steps to execute now.
+    pub(super) fn take_steps(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
         self.tick(now);
         if let Some(outcome) = &self.outcome {
             return vec![Step::Status(outcome.clone())];
         }
 
-        let mut steps = Vec::new();
-        if self.begin_status_pending {
-            steps.push(Step::Status(StatusChange::Begin));
-        }
-
-        // Continue the slots that are in progress before beginning new ones.
+        let begin = self
+            .is_begin_due
+            .then_some(Step::Status(StatusChange::Begin));
+        let mut steps = Vec::from_iter(begin);
+        let mut exempt_steps = 0;
         while steps.len() < steps_max {
-            let step = if let Some(step) = self.take_settled(now) {
-                step
-            } else if let Some(slot) = self.queues.to_recheck.pop_front() {
-                Step::Slot(slot)
-            } else if let Some(slot) = self.queues.uncounted.pop_front() {
-                Step::Uncounted(slot)
-            } else if self.free_parallelism() > 0
-                && let Some(slot) = self.queues.not_started.pop_front()
-            {
-                Step::Slot(slot)
-            } else {
+            let settled = self.slots.next_to_settle().filter(|(at, _)| *at <= now);
+            let settled = settled.map(|(_, key)| key);
+            let Some(key) = settled.or_else(|| self.next_slot(exempt_steps)).cloned() else {
                 break;
             };
-            self.in_flight.push(step.clone());
-            steps.push(step);
+
+            let (mut was_exempt, mut settled_id) = (false, None);
+            self.edit(&key, now, |slot| {
+                was_exempt = slot.is_exempt();
+                settled_id = slot.begin_step();
+            });
+            if was_exempt && settled_id.is_some() {
+                self.exempt_one_more(now);
+            } else if was_exempt {
+                exempt_steps += 1;
+            }
+            steps.push(Step::Slot { key, settled_id });
         }
         steps
     }
 
-    /// Notes that the service's update status was written. Any but the initial status ends the
-    /// update.
-    pub(crate) fn status_written(&mut self, change: &StatusChange) {
-        if *change == StatusChange::Begin {
-            self.begin_status_pending = false;
-        } else {
-            self.finished = true;
-        }
+    /// Returns the next slot that is due, or else an outdated one if the parallelism allows it.
+    /// `exempt_steps` are about to be written, and count for that long.
+    fn next_slot(&self, exempt_steps: usize) -> Option<&SlotKey> {
+        let used = self.slots.tally().counted + self.delay_ends.len() + exempt_steps;
+        let outdated = self.slots.first(State::Outdated);
+        let due = |counts| self.slots.first(State::Due { counts });
+        let due = due(true).or_else(|| due(false));
+        due.or(outdated.filter(|_| used < self.policy.parallelism))
     }
 
-    /// Handles the result of a transaction that updates one replica. `progress` is `None` if it
-    /// failed.
-    pub(crate) fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
-        let (slot, counts_towards_parallelism) = match step {
-            Step::Slot(slot) => (slot, true),
-            Step::Settled { slot, task_id } => {
-                let remaining = self.policy.monitor.saturating_sub(SETTLING_TIME);
-                self.monitor.record_running(&task_id, remaining, now);
-                (slot, true)
-            }
-            Step::Uncounted(slot) => (slot, false),
-            Step::Status(_) => return,
-        };
-
-        match progress {
-            Some(Progress::Waiting { task_id, created }) => {
-                if *created {
-                    self.monitor.add(task_id, slot.clone());
-                }
-                if counts_towards_parallelism {
-                    self.awaited.add_counted(task_id.clone(), slot);
-                } else {
-                    self.awaited.add_uncounted(task_id.clone(), slot);
-                }
-                return;
-            }
-            Some(Progress::Settling { task_id }) => return self.await_settling(task_id, slot, now),
-            Some(Progress::Done) => {}
-            None => {
-                self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
-            }
-        }
-
-        if counts_towards_parallelism {
-            self.finish_slot(now);
-        }
-    }
-
-    pub(crate) fn clear_in_flight(&mut self) {
-        self.in_flight = Vec::new();
-    }
-
-    /// Requeues the steps in flight, for when their results have been lost.
-    pub(crate) fn requeue_in_flight(&mut self, now: Instant) {
-        for step in std::mem::take(&mut self.in_flight) {
-            match step {
-                Step::Slot(slot) => self.queues.to_recheck.push_back(slot),
-                Step::Settled { slot, task_id } => self.await_settling(&task_id, slot, now),
-                Step::Uncounted(slot) => self.queues.uncounted.push_back(slot),
-                Step::Status(_) => {}
-            }
-        }
-    }
-
-    /// Returns the IDs of all tracked tasks.
-    pub(crate) fn task_ids(&self) -> BTreeSet<String> {
-        let awaited = self.awaited.iter().map(|(task_id, _)| task_id);
-        self.monitor.task_ids().chain(awaited).cloned().collect()
-    }
-
-    /// Handles an event for a task of the service.
-    pub(crate) fn observe(&mut self, task: &Task, action: Action, now: Instant) {
-        let task_id = task.id.as_str();
-        if action == Action::Create && is_restarted_fallback(task) {
-            self.awaits_survey = true;
-        }
-
-        let deleted = action == Action::Remove;
-        let exited = !deleted && is_own_failure(task);
-        let is_running = !deleted && task::observed_state(task) == RUNNING;
-        // The task was told to stop or deleted. For a task that exited, this means that the
-        // orchestrator has decided whether to restart it.
-        let is_stopped = deleted || task.desired_state > RUNNING;
-
-        self.monitor.record_successes(now);
-        let is_awaited = self.awaited.is_starting(task_id) || self.awaited.is_settling(task_id);
-        let slot = SlotKey::of(task, &self.service);
-
-        // Under a disruption budget, update a replica at once when it goes down. The slot in
-        // progress may be waiting for that replica to become available again.
-        if (exited || (is_running && is_stopped)) && budget::limit(&self.service).is_some() {
-            self.queues.expedite(&slot);
-        }
-
-        // Monitor each new task of this revision. Also resume monitoring a task that has exited:
-        // the report may have come so late that the task seemed to have survived its monitor
-        // period.
-        let may_need_monitoring = action == Action::Create || (exited && !is_stopped);
-        if may_need_monitoring
-            && self.writes_status
-            && !self.has_passed(task)
-            && (is_awaited || !is_outdated(&self.service, task, None))
+    /// Exempts one starting slot, after the task of an exempt slot has settled. That task may have
+    /// taken the resources that the other needs, which would then block the update forever.
+    fn exempt_one_more(&mut self, now: Instant) {
+        if self.slots.first(State::Outdated).is_some()
+            && let Some(key) = self.slots.first(State::Starting { counts: true }).cloned()
         {
-            self.monitor.add(task_id, slot.clone());
-        }
-
-        if exited {
-            self.task_exited(task_id);
-        } else if is_stopped {
-            self.monitor.remove(task_id);
-        } else if is_running {
-            self.monitor
-                .record_running(task_id, self.policy.monitor, now);
-        }
-
-        // The code below advances the replica's update. That applies only if the update has no
-        // final status yet, and the task has started or ended.
-        if self.outcome.is_some() || !(exited || is_running || is_stopped) {
-            return;
-        }
-        if is_running && !is_stopped {
-            if is_awaited {
-                self.await_settling(task_id, slot, now);
-            }
-            return;
-        }
-
-        if is_stopped {
-            self.awaited.remove_exited(task_id);
-        }
-
-        // A new task that fails ends the update of its slot. But a task that had failed before the
-        // update reached its slot says nothing about this update, so that slot is retried.
-        let decides_slot = exited && (!is_stopped || self.monitor.has_failed(&slot));
-        if let Some(slot) = self.awaited.remove_counted_or_settling(task_id) {
-            if decides_slot {
-                self.finish_slot(now);
-            } else {
-                // Reconcile the replica again, to find the task that has replaced this one.
-                self.queues.to_recheck.push_back(slot);
-            }
-        } else if let Some(slot) = self.awaited.remove_uncounted(task_id) {
-            self.stall.record_progress(now);
-            if !decides_slot {
-                self.queues.uncounted.push_back(slot);
-            }
+            self.edit(&key, now, Slot::exempt);
         }
     }
 
-    fn uncounted_task_started(&mut self, now: Instant) {
-        // A task that is exempt from the parallelism limit may have taken the resources that
-        // another new task needs. That task would block the update forever, so exempt one waiting
-        // task too.
-        if !self.queues.not_started.is_empty() && self.awaited.stop_counting_one() {
-            self.finish_slot(now);
+    /// Expires delays, handles a stall, and ends the update if all is done.
+    fn tick(&mut self, now: Instant) {
+        while self.delay_ends.pop_front_if(|end| *end <= now).is_some() {}
+        if self.is_waiting() && now >= self.stall.next_warning {
+            self.warn_stalled(now);
+        }
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            self.give_up_waiting(now);
+        }
+
+        if self.outcome.is_some() || self.completion(now).is_none_or(|end| end > now) {
+            return;
+        }
+        if !self.writes_status {
+            self.is_finished = true;
+            return;
+        }
+        let tally = self.slots.tally();
+        self.outcome = Some(StatusChange::Complete {
+            failures: tally.failed,
+            has_failed: tally.failed > 0 && tally.failed >= self.slot_count(),
+            is_confirmed: tally.judged > tally.failed && !self.exceeds_failure_ratio(),
+        });
+    }
+
+    /// Returns when the update completes, if only monitor periods are left to wait for.
+    fn completion(&self, now: Instant) -> Option<Instant> {
+        let end = self.slots.monitor_end(now)?.max(self.earliest_end);
+        (self.delay_ends.is_empty() && !self.awaits_survey).then_some(end)
+    }
+
+    /// Fails the update if the slot that `task_id` has just failed is one too many.
+    fn check_failure_ratio(&mut self, task_id: &str) {
+        if self.outcome.is_none()
+            && self.policy.on_failure != FailureAction::Continue
+            && self.exceeds_failure_ratio()
+        {
+            self.fail(task_id.to_owned());
         }
     }
 
-    fn fail(&mut self, task_id: &str) {
-        let task_id = task_id.to_owned();
+    fn exceeds_failure_ratio(&self) -> bool {
+        let ratio = self.slots.tally().failed as f32 / self.slot_count() as f32;
+        ratio > self.policy.max_failure_ratio
+    }
+
+    fn slot_count(&self) -> usize {
+        self.total_slots.max(self.slots.tally().judged)
+    }
+
+    /// Applies the failure action, and names this task as the cause.
+    fn fail(&mut self, task_id: String) {
         info!(
             service = self.service.id,
             name = self.service.spec().annotations().name,
-            failures = self.monitor.failed_slot_count(),
+            failures = self.slots.tally().failed,
             slots = self.total_slots,
             "too many new tasks have failed"
         );
@@ -609,138 +482,56 @@ impl Run {
         });
     }
 
-    /// Starts the update delay after a slot that counted towards parallelism.
-    fn finish_slot(&mut self, now: Instant) {
-        self.stall.record_progress(now);
-        if !self.policy.delay.is_zero() {
-            // A delay that overflows the clock is ignored.
-            self.delay_ends.extend(now.checked_add(self.policy.delay));
-        }
+    /// Returns true if completion depends on a task that has yet to start or settle.
+    fn is_waiting(&self) -> bool {
+        !self.slots.waiting().is_empty()
     }
 
     /// Resets the stall timer unless the update was already waiting for a task. Must be called
     /// after every change, so that neither the update delay nor the monitor period counts as a
     /// stall.
-    pub(crate) fn track_wait(&mut self, now: Instant) {
+    pub(super) fn track_wait(&mut self, now: Instant) {
         if !self.stall.was_waiting {
             self.stall.record_progress(now);
         }
-
-        // On a node that is not ready, the wait for a new task to count as available starts over
-        // until the node reconnects. Those repetitions are not progress, so they must not reset the
-        // stall timer.
-        let is_confirming = self
-            .in_flight
-            .iter()
-            .any(|step| matches!(step, Step::Settled { .. }));
-        self.stall.was_waiting = self.may_stall() || is_confirming;
+        self.stall.was_waiting = self.is_waiting();
     }
 
     /// Returns the time at which the update fails unless it makes progress.
     fn deadline(&self) -> Option<Instant> {
-        if !self.writes_status || self.outcome.is_some() || !self.may_stall() {
+        if !self.writes_status || self.outcome.is_some() || !self.is_waiting() {
             return None;
         }
-        self.stall
-            .progressed_at
-            .checked_add(policy::deadline(&self.service)?)
+        let deadline = policy::deadline(&self.service)?;
+        self.stall.progressed_at.checked_add(deadline)
     }
 
     /// Applies the failure action to the tasks that have not started by the deadline. With
-    /// `continue`, their slots have failed and the next ones begin.
+    /// `continue`, their slots have failed, and the next ones begin without the update delay.
     fn give_up_waiting(&mut self, now: Instant) {
-        let overdue: BTreeMap<String, SlotKey> = self
-            .awaited
-            .iter()
-            .chain(self.monitor.starting())
-            .map(|(task_id, slot)| (task_id.clone(), slot.clone()))
-            .collect();
-
+        let overdue = self.slots.waiting().clone();
+        let slots = overdue.iter().filter_map(|key| self.slots.get(key));
         if self.policy.on_failure != FailureAction::Continue
-            && let Some(task_id) = overdue.keys().next()
+            && let Some(task_id) = slots.flat_map(Slot::waits_for).min().cloned()
         {
             return self.fail(task_id);
         }
 
-        for (task_id, slot) in overdue {
-            self.monitor.give_up(&task_id, slot);
+        for key in &overdue {
+            self.slots.edit(key, now, Slot::give_up);
         }
-        self.awaited.clear();
         self.stall.record_progress(now);
     }
 
-    /// Returns true if completion depends on a task that has yet to start.
-    fn may_stall(&self) -> bool {
-        !self.awaited.is_empty() || self.monitor.starting_count() > 0
-    }
-
-    fn free_parallelism(&self) -> usize {
-        let busy = self.in_flight.len()
-            + self.queues.to_recheck.len()
-            + self.awaited.used_parallelism()
-            + self.delay_ends.len();
-        self.policy.parallelism.saturating_sub(busy)
-    }
-
-    /// Returns when monitoring ends, or `None` if a task is not running yet.
-    fn monitor_end(&self, now: Instant) -> Option<Instant> {
-        Some(self.monitor.finishes_at(now)?.max(self.earliest_end))
-    }
-
-    /// Returns true if no slot is queued, in progress or waiting out the update delay.
-    fn all_slots_done(&self) -> bool {
-        self.queues.is_empty()
-            && self.in_flight.is_empty()
-            && self.awaited.is_empty()
-            && self.delay_ends.is_empty()
-            && !self.awaits_survey
-    }
-
-    /// Expires delays and monitor periods, handles a stall, and ends the run if all is done.
-    fn tick(&mut self, now: Instant) {
-        while self.delay_ends.front().is_some_and(|end| *end <= now) {
-            self.delay_ends.pop_front();
-        }
-        self.monitor.record_successes(now);
-
-        if self.may_stall() && now >= self.stall.next_warning() {
-            self.warn_stalled(now);
-        }
-        if self.deadline().is_some_and(|deadline| deadline <= now) {
-            self.give_up_waiting(now);
-        }
-
-        // The update ends once every replica is done and the last monitor period is over.
-        if self.outcome.is_some() || !self.all_slots_done() {
-            return;
-        }
-        if self.monitor_end(now).is_none_or(|end| end > now) {
-            return;
-        }
-
-        if !self.writes_status {
-            self.finished = true;
-        } else {
-            let failures = self.monitor.failed_slot_count();
-            let has_failed = failures > 0 && failures >= self.slot_count();
-            self.outcome = Some(StatusChange::Complete {
-                failures,
-                has_failed,
-                is_confirmed: self.monitor.slot_count() > failures && !self.exceeds_failure_ratio(),
-            });
-        }
-    }
-
     fn warn_stalled(&mut self, now: Instant) {
-        self.stall.record_warning(now);
+        self.stall.next_warning = now + STALL_WARNING_INTERVAL;
+        let gauge = &mut self.stall.gauge;
+        gauge.get_or_insert_with(|| GaugeGuard::new(&metrics::STALLED));
         warn!(
             service = self.service.id,
             name = self.service.spec().annotations().name,
             waiting_s = now.duration_since(self.stall.progressed_at).as_secs(),
-            tasks = self
-                .monitor
-                .starting_count()
-                .max(self.awaited.counted_len()),
+            tasks = self.slots.waiting().len(),
             "update is waiting for new tasks to start; see `swarmctl service explain`"
         );
     }
