@@ -48,7 +48,7 @@ pub mod versions;
 pub mod warnings;
 
 /// The minor version to which this one can be downgraded in place.
-pub const PREVIOUS_VERSION: &str = "0.9";
+pub const PREVIOUS_VERSION: &str = "0.10";
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub const LISTED_REVOCATIONS_MAX: usize = 10_000;

@@ -234,31 +234,6 @@ impl CaPassphrases {
         !self.loaded.load().previous.tidy.is_empty()
     }
 
-    /// Returns the files or variables from which version 0.9 takes another passphrase. Blocks.
-    pub(crate) fn untidy_sources(&self) -> Vec<String> {
-        let sources = [(&self.current, CURRENT_VAR), (&self.previous, PREVIOUS_VAR)];
-        let untidy = sources
-            .into_iter()
-            .filter(|(source, _)| source.read().is_ok_and(|spellings| spellings.is_untidy));
-        untidy
-            .map(|(source, variable)| match source {
-                Source::Fixed(_) => format!("${variable}"),
-                Source::File { path, .. } => path.display().to_string(),
-            })
-            .collect()
-    }
-
-    /// Returns whether a stored key is encrypted with the raw bytes of the current passphrase's
-    /// file, which differ from its text.
-    pub(crate) fn is_under_raw_bytes(&self, stored: &[u8]) -> bool {
-        let Some(block) = key_block(stored).ok().filter(key_cipher::is_encrypted) else {
-            return false;
-        };
-        let loaded = self.loaded.load();
-        let mut earlier = loaded.current.earlier.iter();
-        earlier.any(|raw| key_cipher::decrypt(&block, Some(raw.as_slice())).is_ok())
-    }
-
     /// Returns whether either passphrase is set.
     pub(crate) fn is_set(&self) -> bool {
         self.has_current() || self.has_previous()
@@ -691,7 +666,6 @@ mod tests {
         for (current, previous) in [("\u{feff}kek \n", ""), ("kek", "\u{feff}kek \n")] {
             let passphrases = with_passphrases(current, previous);
             assert_eq!(*passphrases.open(&stored).unwrap(), pem_of(&key));
-            assert_eq!(passphrases.is_under_raw_bytes(&stored), previous.is_empty());
 
             let moved = passphrases.protect(&stored).unwrap();
             let protection = with_passphrases("kek", "").protection(&moved);

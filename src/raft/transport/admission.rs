@@ -657,13 +657,9 @@ mod tests {
 
     #[test]
     fn peer_without_capabilities_may_be_an_engine() {
-        let level = |feature_level| Capabilities {
-            feature_level,
-            ..Default::default()
-        };
-        // `capabilities` is the peer's feature level. An Engine reports none.
-        let peer = |reachable, capabilities: Option<u32>| {
-            let capabilities = capabilities.map(level).map(Arc::new);
+        // An Engine reports no capabilities.
+        let peer = |reachable, capabilities: Option<Capabilities>| {
+            let capabilities = capabilities.map(Arc::new);
             [MemberView {
                 node_id: "peer".into(),
                 engine: reachable && capabilities.is_none(),
@@ -676,7 +672,10 @@ mod tests {
         assert!(may_have_engine(&peer(true, None), false));
         assert!(may_have_engine(&peer(false, None), true));
         assert!(!may_have_engine(&peer(false, None), false));
-        assert!(!may_have_engine(&peer(true, Some(2)), true));
+        assert!(!may_have_engine(
+            &peer(true, Some(Capabilities::default())),
+            true
+        ));
     }
 
     #[test]

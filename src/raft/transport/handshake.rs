@@ -27,12 +27,6 @@ use crate::raft::membership::start_mode::OpaquePeer;
 
 pub(crate) use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
-/// The feature level of this version. It rises with features that all managers must support.
-///
-/// A leader of the previous version reads it, and admits no manager with a lower one.
-pub(crate) const FEATURE_LEVEL: u32 = 6;
-/// The feature level that every version supports.
-pub(crate) const FEATURE_LEVEL_MIN: u32 = 2;
 /// The name of the raft member in the health service.
 pub(crate) const HEALTH_SERVICE: &str = "Raft";
 /// The error text for a manager whose raft member is unhealthy.
@@ -254,35 +248,13 @@ impl PeerDirectory {
     }
 }
 
-/// The version and feature level of a program.
-pub(crate) struct Version {
-    /// The package version.
-    pub version: String,
-    /// The highest supported feature level.
-    pub feature_level: u32,
-}
-
-/// Describes the running program.
-pub(crate) fn running_version() -> Version {
+/// Returns the version of the running program. Upgrade tests override it.
+pub(crate) fn running_version() -> String {
     #[cfg(feature = "failpoints")]
-    if let Some(other) = version_override() {
+    if let Ok(other) = std::env::var("SWARM_TEST_RELEASE") {
         return other;
     }
-    Version {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        feature_level: FEATURE_LEVEL,
-    }
-}
-
-/// Reads `version:level` from the environment, for upgrade tests.
-#[cfg(feature = "failpoints")]
-fn version_override() -> Option<Version> {
-    let text = std::env::var("SWARM_TEST_RELEASE").ok()?;
-    let (version, level) = text.rsplit_once(':')?;
-    Some(Version {
-        version: version.to_owned(),
-        feature_level: level.parse().ok()?,
-    })
+    env!("CARGO_PKG_VERSION").to_owned()
 }
 
 /// Returns the random ID of this process, which distinguishes copies of one state directory.
@@ -298,11 +270,9 @@ pub(crate) fn local_capabilities(
     last_index: u64,
     tick: Duration,
 ) -> Capabilities {
-    let running = running_version();
     Capabilities {
-        feature_level: running.feature_level,
         raft_tick_ms: u64::try_from(tick.as_millis()).unwrap_or(u64::MAX),
-        version: running.version,
+        version: running_version(),
         node_id: node_id.to_owned(),
         raft_id,
         last_index,

@@ -73,8 +73,6 @@ pub(crate) struct WriterStatus {
     pub running: usize,
     /// Whether scheduled backups had to be removed early to make room for the last backup.
     pub pruned_for_space: bool,
-    /// The passphrase file, if it was untidy when it was last read.
-    pub untidy_passphrase_file: Option<String>,
     /// The damaged files that backups have found in the state directory.
     pub repairs: Repairs,
     /// Error and Unix time of the last attempt, if that failed.
@@ -127,19 +125,11 @@ impl Writer {
     pub(super) fn inspect_passphrase(&self, worker: &Worker) {
         if let Some(path) = &self.context.options().passphrase_file {
             worker.enter(path);
-            if let Err(error) = self.read_passphrase(path) {
+            if let Err(error) = read_passphrase(path) {
                 tracing::error!(%error, "backups will fail");
                 self.status.lock().error = Some((error.to_string(), unix_now()));
             }
         }
-    }
-
-    /// Reads the configured passphrase file, which is at `path`. Blocks.
-    fn read_passphrase(&self, path: &Path) -> Result<Passphrase, BackupFailure> {
-        let passphrase = read_passphrase(path)?;
-        let untidy = passphrase.is_untidy().then(|| path.display().to_string());
-        self.status.lock().untidy_passphrase_file = untidy;
-        Ok(passphrase)
     }
 
     /// Runs the backup command for each backup. Returns only if there is no such command.
@@ -391,7 +381,7 @@ impl Writer {
             // A passphrase is configured again, so the marker that a restore has left is obsolete.
             Marker::SealBackups.clear(dir).map_err(BackupError::from)?;
             worker.enter(path);
-            return self.read_passphrase(path).map(Some);
+            return read_passphrase(path).map(Some);
         }
         if Marker::SealBackups.is_set(dir).map_err(BackupError::from)? {
             let marker = shell_word(&Marker::SealBackups.path(dir).to_string_lossy());

@@ -92,11 +92,6 @@ impl RootKeyService {
         if let Err(error) = passphrases.reload_for(key) {
             tracing::warn!(%error, "failed to reload passphrases; using the cached ones");
         }
-
-        // During an upgrade, the managers of version 0.9 know only the raw bytes of an untidy file.
-        if passphrases.is_under_raw_bytes(key) {
-            return Ok(false);
-        }
         self.reencrypt(None).await
     }
 
@@ -200,7 +195,6 @@ impl RootKeyService {
             previous_passphrase: passphrases.has_previous(),
             changed: false,
             node_id: credentials.node_id().to_owned(),
-            untidy_sources: self.security.ca_passphrases().untidy_sources(),
         }
     }
 }

@@ -82,11 +82,6 @@ impl Passphrase {
     pub fn as_bytes(&self) -> &[u8] {
         &self.0.tidy
     }
-
-    /// Returns whether version 0.9 takes another passphrase from the same content.
-    pub(crate) fn is_untidy(&self) -> bool {
-        self.0.is_untidy
-    }
 }
 
 fn check_length(passphrase: &[u8]) -> Result<(), PassphraseError> {

@@ -36,8 +36,6 @@ pub(crate) struct Spellings {
     pub tidy: Zeroizing<Vec<u8>>,
     /// The different bytes with which versions before 0.10 may have encrypted data.
     pub earlier: Vec<Zeroizing<Vec<u8>>>,
-    /// Whether those versions take another passphrase than `tidy` from the content.
-    pub is_untidy: bool,
 }
 
 impl Spellings {
@@ -55,7 +53,6 @@ impl Spellings {
         let earlier = earlier.iter().map(|bytes| Zeroizing::new(bytes.to_vec()));
         Spellings {
             earlier: earlier.collect(),
-            is_untidy: tidy.as_slice() != raw,
             tidy,
         }
     }
@@ -66,7 +63,6 @@ impl Spellings {
         let mut spellings = Spellings::new(value);
         if strip_line_ending(value) != value {
             spellings.earlier.push(Zeroizing::new(value.to_vec()));
-            spellings.is_untidy = true;
         }
         spellings
     }
@@ -136,11 +132,10 @@ mod tests {
 
     #[test]
     fn one_line_ending_is_tidy_only_in_a_file() {
-        for (content, is_untidy) in [("a \n", true), ("a\r\n", false), ("\u{feff}a", true)] {
-            assert_eq!(Spellings::new(content.as_bytes()).is_untidy, is_untidy);
+        for (content, count) in [("a \n", 2), ("a\r\n", 1), ("\u{feff}a", 2)] {
+            assert_eq!(Spellings::new(content.as_bytes()).all().count(), count);
         }
         let variable = Spellings::of_variable(b"a\n");
-        assert!(variable.is_untidy);
         assert_eq!(Vec::from_iter(variable.all()), [&b"a"[..], b"a\n"]);
     }
 }

@@ -7,15 +7,12 @@ use crate::harness::members::{leader_of, wait_converged};
 use crate::harness::swarmd::{self, Swarmd};
 use crate::harness::{TIMEOUT, assert_within, scaled};
 use crate::membership::failover::{Writer, config_names};
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;
 use swarm_manager::api::types::node_status::State;
 
-/// Versions, as `version:feature level`. A version raises the level when it adds a feature that all
-/// managers must support.
-const OLD_VERSION: &str = "0.1.0:2";
-const NEW_VERSION: &str = "0.2.0:3";
+const OLD_VERSION: &str = "0.1.0";
+const NEW_VERSION: &str = "0.2.0";
 /// The environment variable that makes a `swarmd` built with failpoints report another version.
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
 /// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
@@ -34,41 +31,36 @@ fn restart_as(group: &mut Group, index: usize, release: &str) {
 #[derive(Debug, PartialEq)]
 struct View {
     leader_raft_id: u64,
-    /// Each member's raft ID, version and feature level.
-    releases: Vec<(u64, String, u32)>,
-    active_level: u32,
+    /// Each member's raft ID and version.
+    releases: Vec<(u64, String)>,
 }
 
 async fn view(group: &Group, index: usize) -> Option<View> {
     let status = group.status(index).await?;
     let releases = status.members.into_iter();
-    let releases = releases.map(|member| (member.raft_id, member.version, member.feature_level));
+    let releases = releases.map(|member| (member.raft_id, member.version));
     Some(View {
         leader_raft_id: status.leader_raft_id,
         releases: releases.collect(),
-        active_level: status.feature_level,
     })
 }
 
-/// Waits until all managers agree on the leader and each member's version. Returns the active
-/// feature level and the elapsed time, and adds every observed level to `levels`.
-async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, Duration) {
+/// Waits until all managers agree on the leader and each member's version. Returns the elapsed time.
+async fn wait_for_agreement(group: &Group) -> Duration {
     let started = Instant::now();
     loop {
         let mut views = Vec::new();
         for index in 0..group.nodes.len() {
             views.extend(view(group, index).await);
         }
-        levels.extend(views.iter().map(|view| view.active_level));
-        // 0 means that the leader, or a member's feature level, is not known yet.
         let is_converged = |view: &View| {
-            view.leader_raft_id != 0 && view.releases.iter().all(|(_, _, level)| *level != 0)
+            view.leader_raft_id != 0 && view.releases.iter().all(|(_, version)| !version.is_empty())
         };
         if views.len() == group.nodes.len()
             && is_converged(&views[0])
             && views.iter().all(|view| *view == views[0])
         {
-            return (views[0].active_level, started.elapsed());
+            return started.elapsed();
         }
         assert!(started.elapsed() < TIMEOUT, "{views:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -125,7 +117,7 @@ mod counted {
     /// Two managers run the new version and one the old, under load and with changing leaders.
     #[tokio::test(flavor = "multi_thread")]
     #[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
-    async fn oldest_release_limits_feature_level() {
+    async fn managers_agree_on_their_versions() {
         let mut group = Group::start(3).await;
         for (index, release) in [OLD_VERSION, NEW_VERSION, NEW_VERSION]
             .into_iter()
@@ -137,7 +129,6 @@ mod counted {
         let started = Instant::now();
         let writer = Writer::start(&group.nodes[0], "w", started);
         let term = group.wait_status(0).await.term;
-        let mut levels = BTreeSet::new();
         let (rounds, mut agreement_times) = (scaled(100), Vec::new());
         for _ in 0..rounds {
             let leader = group.wait_leader().await;
@@ -147,8 +138,7 @@ mod counted {
                 NEW_VERSION
             };
             restart_as(&mut group, leader, release);
-            let (_, elapsed) = wait_for_agreement(&group, &mut levels).await;
-            agreement_times.push(elapsed);
+            agreement_times.push(wait_for_agreement(&group).await);
             let mut control = group.nodes[leader].control().await;
             let nodes = control.list_nodes(ListNodesRequest::default()).await;
             for node in nodes.expect("list nodes").into_inner().nodes {
@@ -160,17 +150,15 @@ mod counted {
         println!("{rounds} changes of leader took {terms} terms; agreed after {agreement_times:?}");
         agreement_times.sort();
         assert_within(agreement_times[rounds / 2], AGREE_WITHIN);
-        assert_eq!(levels, BTreeSet::from([2]), "feature levels");
         let text = group.nodes[1].ctl(&["cluster", "status"]);
         let line = text.lines().find(|line| line.starts_with("Upgrade:"));
         let line = line.unwrap_or_else(|| panic!("{text}"));
-        for part in ["in progress: 0.1.0 on ", "0.2.0 on ", "feature level 2 "] {
+        for part in ["in progress: 0.1.0 on ", "0.2.0 on "] {
             assert!(line.contains(part), "{part}: {text}");
         }
 
         restart_as(&mut group, 0, NEW_VERSION);
-        let (active_level, _) = wait_for_agreement(&group, &mut levels).await;
-        assert_eq!(active_level, 3);
+        wait_for_agreement(&group).await;
         let text = group.nodes[1].ctl(&["cluster", "status"]);
         assert!(!text.contains("Upgrade:"), "{text}");
         let (written, _) = writer.finish().await;

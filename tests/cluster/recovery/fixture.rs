@@ -342,15 +342,11 @@ fn backup_and_ca_key_of_0_9_0_open_with_their_untidy_files() {
         "restore ./encrypted-backup state --passphrase-file passphrase",
     );
 
-    // A new leader leaves the key as it is, because other managers may still run version 0.9.
+    // A new leader encrypts the key with the file's text, so the file can then be saved tidily.
     node.start_and_wait_ready();
     assert_contains(&node.ctl(&["config", "ls"]), "settings");
-    let status = || node.ctl(&["cluster", "status"]);
-    assert_contains(&status(), "under the previous passphrase");
-
-    assert_contains(&node.ctl(&["cluster", "rotate-kek"]), "was re-encrypted");
     std::fs::write(&kek, "battery staple\n").unwrap();
-    assert_contains(&status(), "under the passphrase");
+    assert_contains(&node.ctl(&["cluster", "status"]), "under the passphrase");
 }
 
 /// Asserts that `state` is intact, and that a manager with the KEK of [`RELEASE_0_7_0`] serves its

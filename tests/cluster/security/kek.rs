@@ -107,7 +107,7 @@ fn offline_commands_try_the_kek() {
 }
 
 #[test]
-fn untidy_files_mean_their_text_and_keep_a_downgrade_back() {
+fn untidy_files_mean_their_text() {
     let mut node = prepare("\u{feff}secret \r\n");
     let file = node.dir.path().join("passphrase");
     fs::write(&file, "correct horse\n\n").unwrap();
@@ -124,15 +124,7 @@ fn untidy_files_mean_their_text_and_keep_a_downgrade_back() {
     verify.env("SWARM_ROOT_CA_PASSPHRASE", "secret");
     stdout(verify.output().unwrap()).unwrap();
 
-    let check = ["cluster", "check-downgrade"];
-    let output = node.ctl_output(&check);
-    assert!(!output.status.success());
-    for path in [&file, &node.dir.path().join("current")] {
-        assert_contains(&output_text(&output), &format!("from {}", path.display()));
-    }
-
-    write_files(&node, "secret\n", "");
-    fs::write(&file, "correct horse\n").unwrap();
-    back_up(&node);
-    assert_contains(&node.ctl(&check), "can run this cluster");
+    // The previous version reads them in the same way.
+    let verdict = node.ctl(&["cluster", "check-downgrade"]);
+    assert_contains(&verdict, "Version 0.10 can run this cluster");
 }

@@ -379,10 +379,7 @@ fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
         .iter()
         .map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")));
     let versions = versions.collect::<Vec<_>>().join("; ");
-    let level = status.feature_level;
-    (nodes_by_version.len() > 1).then(|| {
-        format!("in progress: {versions}; feature level {level} until all managers are upgraded")
-    })
+    (nodes_by_version.len() > 1).then(|| format!("in progress: {versions}"))
 }
 
 fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
@@ -659,7 +656,6 @@ mod tests {
         for member in &mut status.members {
             member.version = "0.2.0".into();
         }
-        status.feature_level = 2;
         let text = status_text(&status);
         assert!(!text.contains("Upgrade"), "{text}");
         assert_eq!(text.matches("0.2.0").count(), 3, "{text}");
@@ -669,9 +665,8 @@ mod tests {
         assert!(no_contact.contains("unknown"), "{no_contact}");
         assert!(!no_contact.contains("Upgrade"), "{no_contact}");
         status.members[1].version = "0.1.0".into();
-        status.feature_level = 1;
         let text = status_text(&status);
-        let line = "Upgrade:    in progress: 0.1.0 on n2; 0.2.0 on n1; feature level 1";
+        let line = "Upgrade:    in progress: 0.1.0 on n2; 0.2.0 on n1\n";
         assert!(text.contains(line), "{text}");
     }
 

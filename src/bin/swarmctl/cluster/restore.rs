@@ -181,7 +181,7 @@ pub async fn await_check(context: &Context, names: &[String]) -> anyhow::Result<
 
 pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
     let request = CheckDowngradeRequest {};
-    let mut response = client(context).check_downgrade(request).await?.into_inner();
+    let response = client(context).check_downgrade(request).await?.into_inner();
 
     // An operator may turn back in the middle of an upgrade. A leader of the previous version would
     // then check a downgrade to the version before that.
@@ -191,10 +191,6 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
          swarmctl, so nothing was checked; run `systemctl restart swarmd` on the leader until a \
          manager of this version leads, and try again"
     );
-
-    let status = context.admin.clone().status(StatusRequest {}).await?;
-    let untidy = untidy_passphrases(status.into_inner());
-    response.obstacles.extend(untidy);
 
     let version = &response.release;
     if response.obstacles.is_empty() {
@@ -208,30 +204,6 @@ pub async fn check_downgrade(context: &Context) -> anyhow::Result<()> {
         .collect();
     print_text_or_message(context.format, &text, &response)?;
     bail!("version {version} would not honour all of this cluster's state")
-}
-
-/// Returns an obstacle for each passphrase of a manager that version 0.9 reads differently.
-fn untidy_passphrases(status: StatusResponse) -> Vec<String> {
-    let obstacle = |source: &str, first_step: &str| {
-        format!(
-            "version 0.9 takes another passphrase from {source} on this manager, because of its \
-             encoding or trailing white space; {first_step}keep a copy for earlier backups, save it \
-             as one line of UTF-8 without a byte order mark, and run `systemctl reload swarmd`"
-        )
-    };
-
-    // The CA key may still be encrypted with the raw bytes, which the tidy file would not open.
-    let keks = status.root_key.unwrap_or_default().untidy_sources;
-    let keks = keks.iter();
-    let mut obstacles: Vec<String> = keks
-        .map(|source| obstacle(source, "run `swarmctl cluster rotate-kek`, "))
-        .collect();
-
-    let file = status.backups.unwrap_or_default().untidy_passphrase_file;
-    if !file.is_empty() {
-        obstacles.push(obstacle(&file, ""));
-    }
-    obstacles
 }
 
 /// Warns if the cluster is paused, which the explanation of a single service or task does not say.

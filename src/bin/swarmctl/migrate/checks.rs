@@ -10,7 +10,7 @@ use serde::Serialize;
 use swarm_manager::api::LISTED_REVOCATIONS_MAX;
 use swarm_manager::api::admin::RevertObstacle;
 use swarm_manager::api::labels::{AFFINITY_LABEL, AFTER_LABEL};
-use swarm_manager::api::naming::{ENGINE_VERSION, STACK_LABEL, is_host_image, node_name};
+use swarm_manager::api::naming::{STACK_LABEL, is_host_image, node_name};
 use swarm_manager::api::network;
 use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::release;
@@ -421,7 +421,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     }
 
     check_engines_can_join(findings, state, inventory);
-    check_revocations(findings, state, inventory);
+    check_revocations(findings, inventory);
     check_lost_features(findings, state, inventory);
 }
 
@@ -475,13 +475,8 @@ fn check_engines_can_join(findings: &mut Findings, state: &State, inventory: &In
     );
 }
 
-fn managers_run_this_version(state: &State) -> bool {
-    let mut managers = state.swarmd_managers();
-    managers.all(|manager| manager.description().engine().engine_version == ENGINE_VERSION)
-}
-
 /// Checks that an Engine leader would refuse the revoked certificates.
-fn check_revocations(findings: &mut Findings, state: &State, inventory: &Inventory) {
+fn check_revocations(findings: &mut Findings, inventory: &Inventory) {
     // Only a `swarmd` leader can list removed nodes. An Engine usually leads when an interrupted
     // revert is resumed, so this is only a note; as a risk it would block the resumption.
     let are_revocations_unchecked = inventory.removed_nodes.is_none();
@@ -492,12 +487,11 @@ fn check_revocations(findings: &mut Findings, state: &State, inventory: &Invento
         "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
     );
 
-    // A manager of this version copies revocations into the cluster object when it promotes the
-    // Engines, so only an excess is at risk. One of another version may not.
-    let are_copied = managers_run_this_version(state);
+    // The leader copies revocations into the cluster object when it promotes the Engines, so only an
+    // excess is at risk.
     let removed = inventory.removed_nodes.iter();
     let removed = removed
-        .filter(|ids| !are_copied || ids.len() > LISTED_REVOCATIONS_MAX)
+        .filter(|ids| ids.len() > LISTED_REVOCATIONS_MAX)
         .flatten();
     let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
@@ -606,8 +600,7 @@ fn check_lost_features(findings: &mut Findings, state: &State, inventory: &Inven
 
     // The `swarmd` of a pair is hidden from the operator, so the leader drains it when it
     // promotes the Engines.
-    let will_promote = state.paired_worker_engines().next().is_some();
-    let drains_pairs = will_promote && managers_run_this_version(state);
+    let drains_pairs = state.paired_worker_engines().next().is_some();
     findings.add(
         Severity::Blocker,
         "Engines would schedule containers on swarmd workers",

@@ -372,17 +372,6 @@ fn revert_finds_revocations_that_engines_would_ignore() {
     // Engines know only the revocations in the cluster object, which the revert fills up.
     assert!(finding_summaries(ToEngines, &mixed_group(), &inventory).is_empty());
 
-    // Version 0.9 does not fill it up.
-    let mut downgraded = mixed_group();
-    let description = node(&mut downgraded, "s1")
-        .description
-        .get_or_insert_default();
-    description.engine.get_or_insert_default().engine_version = "swarmd/0.9.0".into();
-    assert_eq!(
-        finding_summaries(ToEngines, &downgraded, &inventory),
-        ["Risk: Engines would accept the certificates of removed nodes: unlisted"]
-    );
-
     for id in (0..swarm_manager::api::LISTED_REVOCATIONS_MAX).map(|number| number.to_string()) {
         let blacklist = &mut inventory.cluster.blacklisted_certificates;
         blacklist.insert(id.clone(), BlacklistedCertificate::default());

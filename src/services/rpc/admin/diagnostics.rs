@@ -71,7 +71,6 @@ impl Diagnostics {
             fenced: self.member.is_fenced(),
             state_dir: self.state_dir.display().to_string(),
             systemd_unit: is_systemd_unit(&self.state_dir),
-            feature_level: feature_level(&members),
             members,
             ..StatusResponse::default()
         }
@@ -140,7 +139,6 @@ impl Diagnostics {
                 out_of_space: progress.out_of_space,
             }),
             version: capabilities.version,
-            feature_level: capabilities.feature_level,
             raft_tick_ms: capabilities.raft_tick_ms,
             engine: member.engine,
             allows_engine_managers: capabilities.allows_engine_managers,
@@ -151,12 +149,4 @@ impl Diagnostics {
             demotion_seconds: demoted_at.map(|at| time::now().seconds.saturating_sub(at.seconds)),
         }
     }
-}
-
-/// Returns the highest feature level (the version of the protocol between managers) that all
-/// members support. A member that has not reported its level since this manager started is assumed
-/// to have the lowest.
-fn feature_level(members: &[MemberStatus]) -> u32 {
-    let lowest = members.iter().map(|member| member.feature_level).min();
-    lowest.unwrap_or(0).max(handshake::FEATURE_LEVEL_MIN)
 }

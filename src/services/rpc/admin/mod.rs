@@ -89,7 +89,7 @@ impl AdminService {
             host_id: own.map_or(&self.node_id, |own| &own.host_id).clone(),
             node_id: self.node_id.clone(),
             cluster_id: self.cluster_id.clone(),
-            version: handshake::running_version().version,
+            version: handshake::running_version(),
             // From the store, because raft's applied index can lag behind acknowledged writes.
             applied_index: self.store.applied(),
             paused: self.store.view(restore::is_paused),
@@ -372,7 +372,6 @@ fn backup_schedule(backups: &Backups) -> BackupSchedule {
         leaves_host: existing.leaves_host,
         mirror_error: state.mirror_error.unwrap_or_default(),
         pruned_for_space: writer.pruned_for_space,
-        untidy_passphrase_file: writer.untidy_passphrase_file.unwrap_or_default(),
         damaged: existing
             .damaged
             .iter()
