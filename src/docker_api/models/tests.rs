@@ -333,6 +333,36 @@ fn omitted_field_is_cleared_only_by_a_version_that_has_it() {
 }
 
 #[test]
+fn zero_durations_of_dockers_manager_are_no_change() {
+    let body = |check: Value| {
+        let task = json!({ "ContainerSpec": { "Healthcheck": check } });
+        json!({ "TaskTemplate": task, "UpdateConfig": {}, "RollbackConfig": {} })
+    };
+    let sent = body(json!({ "Test": ["CMD", "true"] }));
+
+    // Docker's manager stores each of these, also if the stack file has none.
+    let zero = Some(prost_types::Duration::default());
+    let mut stored: ServiceSpec = decode(&sent);
+    for policy in [&mut stored.update, &mut stored.rollback] {
+        policy.as_mut().unwrap().delay = zero;
+    }
+    let runtime = &mut stored.task.as_mut().unwrap().runtime;
+    let Some(crate::api::types::task_spec::Runtime::Container(container)) = runtime else {
+        panic!("no container");
+    };
+    let check = container.healthcheck.as_mut().unwrap();
+    [check.interval, check.timeout] = [zero; 2];
+    [check.start_period, check.start_interval] = [zero; 2];
+    assert_eq!(updated(&stored, &sent, 52), stored);
+
+    // A value can still be set, and be removed again.
+    let timeout = |spec: &ServiceSpec| spec.task().container().healthcheck().timeout;
+    let changed = updated(&stored, &body(json!({ "Timeout": 2_000_000_000 })), 52);
+    assert_eq!(timeout(&changed).unwrap().seconds, 2);
+    assert_eq!(timeout(&updated(&changed, &sent, 52)), None);
+}
+
+#[test]
 fn kept_options_stay_with_their_mount() {
     let spec =
         |mounts: &[Value]| json!({ "TaskTemplate": { "ContainerSpec": { "Mounts": mounts } } });

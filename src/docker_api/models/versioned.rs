@@ -6,8 +6,13 @@
 //!
 //! This covers the fields from API 1.40 on. Docker reads the earlier ones at every version, so a
 //! script that names an old version can set them, and must be able to clear them.
+//!
+//! No version tells a duration of zero from an absent one. Docker's manager stores the zero and we do
+//! not, so an update keeps it. Otherwise the first deploy after a migration would replace the tasks.
 
 use std::collections::BTreeMap;
+
+use prost_types::Duration;
 
 use crate::api::types::privileges::credential_spec::Source;
 use crate::api::types::service_spec::Mode;
@@ -32,6 +37,15 @@ pub(crate) fn keep_inexpressible_fields(
         .clone_from(&stored.task().resource_references);
 
     Update { version }.task(task, stored.task());
+
+    for (new, old) in [
+        (&mut spec.update, stored.update()),
+        (&mut spec.rollback, stored.rollback()),
+    ] {
+        if let Some(new) = new {
+            keep_zero(&mut new.delay, old.delay);
+        }
+    }
 
     // A request without a mode that its version knows is read as one replica.
     let is_job = matches!(
@@ -81,11 +95,13 @@ impl Update {
 
         // A health check that the client has removed takes its intervals along.
         if let Some(new) = &mut new.healthcheck {
-            self.keep(
-                44,
-                &mut new.start_interval,
-                &old.healthcheck().start_interval,
-            );
+            let old = old.healthcheck();
+            self.keep(44, &mut new.start_interval, &old.start_interval);
+
+            keep_zero(&mut new.interval, old.interval);
+            keep_zero(&mut new.timeout, old.timeout);
+            keep_zero(&mut new.start_period, old.start_period);
+            keep_zero(&mut new.start_interval, old.start_interval);
         }
 
         // A config with the target `Runtime` holds the credential spec, so it stays if that does.
@@ -152,6 +168,11 @@ impl Update {
             new.clone_from(old);
         }
     }
+}
+
+/// Keeps a stored duration of zero, if the request has none.
+fn keep_zero(new: &mut Option<Duration>, old: Option<Duration>) {
+    *new = new.or(old.filter(|old| *old == Duration::default()));
 }
 
 /// Changes an optional message. An absent one stays absent unless it gets a value, because even an
