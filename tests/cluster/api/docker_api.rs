@@ -162,6 +162,39 @@ impl goldenscript::Runner for Client {
 }
 
 #[test]
+fn database_on_a_down_node_is_pending_and_has_no_address() {
+    let manager = Swarmd::start(&[]);
+    let ctl = |line: &str| manager.ctl(&Vec::from_iter(line.split(' ')));
+    ctl("cluster update --dispatcher-heartbeat 1s");
+    ctl("network create back");
+    ctl("service create -d --name db --network back --mount source=data,target=/data redis:8");
+    let mut worker = crate::harness::members::start_joiner(&manager, "worker", &["--executor=sim"]);
+
+    let client = Client::new(&manager);
+    let wait_state = |state: &str| {
+        wait_for(&format!("the task is {state}"), TIMEOUT, || {
+            let tasks = client.send_ok(r#"GET /tasks?filters={"desired-state":["running"]}"#);
+            match tasks.as_array().unwrap().as_slice() {
+                [task] if task["Status"]["State"] == state => Ok(task.clone()),
+                _ => Err(tasks.to_string()),
+            }
+        })
+    };
+    let running = wait_state("running");
+    assert!(running["NetworksAttachments"][0]["Addresses"][0].is_string());
+
+    worker.kill();
+    let pending = wait_state("pending");
+    assert_eq!(pending["ID"], running["ID"]);
+    assert_eq!(pending["NetworksAttachments"], Value::Null);
+    let error = pending["Status"]["Err"].as_str().unwrap();
+    assert!(
+        error.starts_with("waits for volume data on node"),
+        "{error}"
+    );
+}
+
+#[test]
 fn responses_match_golden_scripts() {
     crate::golden::for_each_script("tests/data/docker-api/scripts", |path| {
         let manager = Swarmd::start(MANAGER_FLAGS);

@@ -13,7 +13,8 @@ use super::{ControlService, fetch, required};
 use crate::api::admin::RestorePhase;
 use crate::api::naming::{STACK_LABEL, runtime_name, task_name};
 use crate::api::task::{
-    COMPLETE, READY, SHUTDOWN, has_stopped, is_runnable, is_terminal, started_state, time_in_state,
+    COMPLETE, READY, RUNNING, SHUTDOWN, has_stopped, is_runnable, is_terminal, started_state,
+    time_in_state,
 };
 use crate::api::types::*;
 use crate::api::{pair, time};
@@ -24,10 +25,10 @@ use crate::services::model::restore::{self, PAUSED, unreported_task_ids};
 use crate::services::model::rollout::dependencies::{Readiness, may_have_dependencies};
 use crate::services::model::rollout::is_outdated;
 use crate::services::model::rollout::stored::delete_task;
-use crate::services::model::slot::{self, StopCause, stop_task};
+use crate::services::model::slot::{self, Slot, StopCause, stop_task};
 use crate::services::model::tasks::lifecycle::stays_on_down_node;
 use crate::services::model::volumes::class::{DataUse, writes_to_mount};
-use crate::services::model::wait::PENDING_MAX;
+use crate::services::model::wait::{PENDING_MAX, Wait};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, ReadTx, Tx};
 
@@ -198,6 +199,8 @@ impl<'a> Presenter<'a> {
         let desired_state = self.desired_state(&task)?;
         let mut shown = if self.unreported_ids.contains(&task.id) {
             as_unreported(Arc::unwrap_or_clone(task))
+        } else if let Some(wait) = self.wait_for_down_node(&task)? {
+            as_pending(Arc::unwrap_or_clone(task), &wait)
         } else {
             with_wait(self.tx, &self.waits, task, self.now)?
         };
@@ -211,23 +214,22 @@ impl<'a> Presenter<'a> {
     /// Proxies, monitors and job runners rely on that: they use the tasks whose desired state is
     /// `running`. We differ in three ways, and the Docker API shows none of them:
     ///
-    /// - We keep a stateful task, so that a lost link restarts no database. It is shown as shut
-    ///   down until its node is back. A job's task is not, since Docker keeps it too; nor is a writer
-    ///   on a locked host, which still serves.
+    /// - We keep a stateful task, so that a lost link restarts no database. Until its node is back, it
+    ///   is shown [as a pending replacement](as_pending), or as shut down if it has a real one. A
+    ///   job's task is not, since Docker keeps it too; nor is a writer on a locked host, which still
+    ///   serves.
     /// - We do not start a replacement before it has a node, since that could be the node on which
     ///   the old container still runs. It is shown as started, or a pinned service would seem to
     ///   have no task at all.
     /// - We prepare a successor while its predecessor runs. It is shown as started, as Docker's is
     ///   during its pull. Terraform would otherwise see only the old task, and report success. So is
     ///   the task of a database, which is not told to start before it has a node.
-    fn desired_state(&self, task: &Task) -> ControlResult<i32> {
-        let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
-        let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
-        if is_down && is_runnable(task) && !is_finished_job {
-            let node = self.tx.get::<Node>(&task.node_id)?;
-            if !node.is_some_and(|node| stays_on_down_node(task, &node)) {
-                return Ok(SHUTDOWN);
-            }
+    fn desired_state(&self, task: &Arc<Task>) -> ControlResult<i32> {
+        if self.wait_for_down_node(task)?.is_some() {
+            return Ok(RUNNING);
+        }
+        if self.would_be_shut_down(task)? {
+            return Ok(SHUTDOWN);
         }
 
         let is_unstarted = task.desired_state == READY && !is_terminal(task);
@@ -244,6 +246,31 @@ impl<'a> Presenter<'a> {
             return Ok(started_state(task));
         }
         Ok(task.desired_state)
+    }
+
+    /// Returns true if Docker would have shut the task down, because its node is down.
+    fn would_be_shut_down(&self, task: &Task) -> ControlResult<bool> {
+        let is_down = self.down_node_ids.binary_search(&task.node_id).is_ok();
+        let is_finished_job = task.desired_state == COMPLETE && is_terminal(task);
+        if !is_down || !is_runnable(task) || is_finished_job {
+            return Ok(false);
+        }
+        let node = self.tx.get::<Node>(&task.node_id)?;
+        Ok(!node.is_some_and(|node| stays_on_down_node(task, &node)))
+    }
+
+    /// Returns the wait of a task that is kept for its data on a down node, and has no replacement.
+    fn wait_for_down_node(&self, task: &Arc<Task>) -> ControlResult<Option<Wait>> {
+        if !self.would_be_shut_down(task)? {
+            return Ok(None);
+        }
+
+        let is_replacement = |other: &Arc<Task>| other.id != task.id && is_runnable(other);
+        if Slot::of(self.tx, task)?.is_none_or(|slot| slot.tasks.iter().any(is_replacement)) {
+            return Ok(None);
+        }
+        let wait = self.waits.of(task)?;
+        Ok(wait.filter(|wait| wait.is_for_data() || wait.awaited_node_id().is_some()))
     }
 
     /// Returns false if every task is certain to be shown with its stored desired state.
@@ -310,6 +337,20 @@ fn as_unreported(mut task: Task) -> Task {
         ..TaskStatus::default()
     });
     with_error(task, PAUSED.to_owned())
+}
+
+/// Returns a task on a down node as the pending task that Docker would have for a pinned service, so
+/// that a status panel lists it. It has no address and no port, because Prometheus and some proxies use
+/// every task that is meant to run, whatever its state.
+fn as_pending(mut task: Task, wait: &Wait) -> Task {
+    task.status = Some(TaskStatus {
+        state: TaskState::Pending.into(),
+        timestamp: task.status().timestamp,
+        message: "waiting for its node".to_owned(),
+        ..TaskStatus::default()
+    });
+    task.networks.clear();
+    with_error(task, wait.error())
 }
 
 fn with_error(mut task: Task, error: String) -> Task {
