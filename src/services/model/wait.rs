@@ -33,6 +33,8 @@ use crate::api::types::{Node, Task, TaskState};
 
 /// Time that a task may wait for the allocator or the scheduler.
 pub(crate) const PENDING_MAX: Duration = Duration::from_secs(30);
+/// Time for which a drained host may be away, for example to install updates and reboot.
+pub(crate) const MAINTENANCE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Time allowed for one step of a start, such as the pull of the image or the move of a volume.
 const STEP_MAX: Duration = Duration::from_secs(5 * 60);
 /// Maximum extra time that is allowed for a health check's start period or a stop grace period.
@@ -217,6 +219,8 @@ pub(crate) struct Wait {
     /// Whether the wait causes no outage: the task's predecessor still serves, or the service has a
     /// disruption budget that allows for the missing replica.
     pub avoids_outage: bool,
+    /// Whether the operator has ordered the wait, by draining the node with the task's data.
+    pub is_planned: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
     pub survey: Option<Survey>,
 }
@@ -281,7 +285,7 @@ impl Wait {
 
     /// Returns true if doctor should report the wait as critical.
     pub(crate) fn is_critical(&self) -> bool {
-        if self.avoids_outage {
+        if self.avoids_outage || self.is_planned {
             return false;
         }
         match self.cause {
@@ -304,6 +308,18 @@ impl Wait {
                 | Cause::SilentHome(_)
                 | Cause::ClusterVolume { .. }
         )
+    }
+
+    /// Returns the ID of the node whose data or container the task waits for.
+    pub(crate) fn awaited_node_id(&self) -> Option<&str> {
+        match &self.cause {
+            Cause::Home(home, _) => Some(&home.node_id),
+            Cause::AwaitedVolume(volume) => Some(&volume.node_id),
+            Cause::SilentHome(node) | Cause::DownNode(node) | Cause::LockedHost(node) => {
+                Some(&node.id)
+            }
+            _ => None,
+        }
     }
 
     pub(crate) fn is_for_awaited_volume(&self) -> bool {

@@ -183,9 +183,10 @@ pub(super) enum Kind {
     DependencyAwaited,
     /// Warning. The label `swarmmanager.after` names a job, or the dependencies form a cycle.
     DependencyIgnored,
-    /// Critical, or a warning while the old task serves or the service is within `max-unavailable`.
+    /// Critical, or a warning during a drain, while the old task serves, or within `max-unavailable`.
     /// A task waits for the node that has its [local volume](../volumes.md#local-volumes), or for
-    /// the volume's [copy after a restore](../restore.md#volumes-on-a-replaced-host).
+    /// the volume's [copy after a restore](../restore.md#volumes-on-a-replaced-host). A drained node
+    /// counts as lost once it has been down for 15 minutes.
     VolumeUnavailable,
     /// Critical, or a warning for 5 minutes while the volume may be moving. A task waits for a
     /// [cluster volume](../volumes.md#cluster-volumes).
@@ -307,7 +308,7 @@ mod tests {
                 Run(MONITORING, "doctor_names_a_backup_from_before_autolock")
             }
             Kind::BackupOldKey => Run(MONITORING, "doctor_names_a_backup_that_keeps_its_key"),
-            Kind::BackupUneven => NoCommand("it is an edit of the manager's settings"),
+            Kind::BackupUneven => Run(REMEDIES, "forgotten_backup_settings_are_copied"),
             Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),

@@ -212,6 +212,102 @@ fn volumes_at_risk_are_protected() {
     assert_eq!(ctl(&node, "service ps -q db"), tasks);
 }
 
+/// Returns a manager whose database is on the worker `old`, which has the label that it asks for.
+/// The worker `new` lacks that label.
+fn start_labelled_database() -> [Swarmd; 3] {
+    let node = start(&[]);
+    let [old, new] = ["--hostname=old", "--hostname=new"]
+        .map(|name| start_joiner(&node, "worker", &["--executor=sim", name]));
+    wait_for("both workers are ready", TIMEOUT, || {
+        let nodes = ctl(&node, "node ls");
+        let is_ready = nodes.matches("Ready").count() == 3;
+        is_ready.then_some(()).ok_or(nodes)
+    });
+
+    // The data directory is one that only the server's settings name.
+    ctl(&node, "node update --label-add db=yes old");
+    ctl(
+        &node,
+        "service create -d --name db --update-monitor 0s --constraint node.labels.db==yes \
+         --mount source=data,target=/srv/tables postgres:17",
+    );
+    wait_database_on(&node, "old");
+    [node, old, new]
+}
+
+fn wait_database_on(node: &Swarmd, hostname: &str) {
+    wait_for(&format!("the database runs on {hostname}"), TIMEOUT, || {
+        let format = "--format={{.Node}}={{.CurrentState}}";
+        let tasks = node.ctl(&[
+            "service",
+            "ps",
+            "--filter=desired-state=running",
+            format,
+            "db",
+        ]);
+        let is_there = tasks.starts_with(&format!("{hostname}=Running"));
+        is_there.then_some(()).ok_or(tasks)
+    });
+}
+
+#[test]
+fn drain_of_a_database_is_a_warning_until_its_node_is_activated() {
+    let [node, _old, _new] = start_labelled_database();
+    ctl(&node, "node drain old");
+    let findings = wait_findings(&node, EXIT_WARNING, &["volume_unavailable"]);
+    run(&node, &commands(&findings, "volume_unavailable")[0]);
+    wait_database_on(&node, "old");
+    wait_no_findings(&node);
+}
+
+#[test]
+fn database_returns_to_its_data_or_follows_its_label_to_a_copy() {
+    for (remedy, hostname) in [("run `", "old"), ("if you have copied", "new")] {
+        let [node, _old, _new] = start_labelled_database();
+        ctl(&node, "node update --label-add db=yes new");
+        ctl(&node, "node update --label-rm db old");
+
+        // The first remedy needs no copy, and none lets the database start empty later.
+        let fix = wait_for("the copy is offered", TIMEOUT, || {
+            let findings = wait_findings(&node, EXIT_CRITICAL, &["volume_unavailable"]);
+            let fix = findings[0]["fix"].as_str().unwrap().to_owned();
+            if fix.contains("to node new,") {
+                Ok(fix)
+            } else {
+                Err(fix)
+            }
+        });
+        assert!(fix.starts_with("run `") && !fix.contains("prefer"), "{fix}");
+
+        let line = fix.lines().find(|line| line.starts_with(remedy)).unwrap();
+        run(&node, line.split('`').nth(1).unwrap());
+        wait_database_on(&node, hostname);
+        wait_no_findings(&node);
+    }
+}
+
+#[test]
+fn forgotten_backup_settings_are_copied() {
+    let directory = crate::harness::cleanup::directory_on_disk();
+    let path = directory.path().display();
+    std::fs::write(format!("{path}/passphrase"), "correct horse").unwrap();
+    let passphrase = format!("--backup-passphrase-file={path}/passphrase");
+    let settings = [passphrase.as_str(), "--backup-command=true"];
+
+    let first_dir = format!("--backup-dir={path}/first");
+    let first = start(&[&first_dir, settings[0], settings[1]]);
+    let mut second = prepare_joiner(&first);
+    second.flags.push(format!("--backup-dir={path}/second"));
+    second.start_and_wait_ready();
+    let findings = wait_findings(&first, EXIT_WARNING, &["backup_uneven"]);
+    assert_contains(&findings[0].to_string(), "copy the backup settings");
+
+    second.stop();
+    second.flags.extend(settings.map(str::to_owned));
+    second.start_and_wait_ready();
+    wait_no_findings(&first);
+}
+
 #[test]
 fn job_is_moved_to_its_data() {
     let node = start(&["--executor=sim", "--hostname=home"]);

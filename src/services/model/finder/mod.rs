@@ -30,11 +30,13 @@ use crate::services::model::slot::{self, Input, Replacement, Request, Slot, Step
 use crate::services::model::tasks::failures::{self, Failures};
 use crate::services::model::tasks::lifecycle;
 use crate::services::model::volumes::claims;
-use crate::services::model::volumes::decision::Decision;
+use crate::services::model::volumes::decision::{Decision, Home};
 use crate::services::model::volumes::diagnosis::{self, Outage};
 use crate::services::model::volumes::loader::Loader;
 use crate::services::model::volumes::spec::Replica;
-use crate::services::model::wait::{Cause, HomeFault, NAMED_TASKS_MAX, Stage, Wait};
+use crate::services::model::wait::{
+    Cause, HomeFault, MAINTENANCE_MAX, NAMED_TASKS_MAX, Stage, Wait,
+};
 use crate::services::model::workload::Workload;
 use crate::storage::{By, Derived as _, ReadTx, StoreError};
 use usage::{EmptyNodes, Usage};
@@ -144,6 +146,7 @@ impl<'a> Waits<'a> {
         let mut service = Arc::<Service>::default();
         let mut slot_wait = None;
         let mut old = None;
+        let mut slot_tasks = Vec::new();
         if let Some(slot) = Slot::of(self.view, task)? {
             // Ask what the orchestrator waits for. Before a task has a node, that matters only if
             // the orchestrator keeps the task from being scheduled.
@@ -152,6 +155,7 @@ impl<'a> Waits<'a> {
             }
             old = self.serving_predecessor(&slot, task)?;
             service = slot.service;
+            slot_tasks = slot.tasks;
         }
 
         // Remedies for a release command must edit the service that owns the command.
@@ -178,7 +182,15 @@ impl<'a> Waits<'a> {
             let service = task.service_annotations().name.clone();
             remedies.push(Remedy::Explain { service });
         }
+        let mut is_planned = false;
         if let Cause::Home(home, _) = &cause {
+            is_planned = self.is_in_maintenance(home, &slot_tasks)?;
+
+            // While the old task still writes, no copy is current.
+            if self.is_thorough && old.is_none() {
+                remedies.extend(diagnosis::use_copy(self.view, editable, home)?);
+            }
+
             let mut volumes = self.volumes.borrow_mut();
             volumes.load_host(&home.node_id, &home.hostname)?;
             let homes = volumes.homes();
@@ -198,6 +210,7 @@ impl<'a> Waits<'a> {
             remedies,
             age: self.elapsed(since),
             avoids_outage: old.is_some() || is_tolerated,
+            is_planned,
             survey,
         }))
     }
@@ -231,6 +244,7 @@ impl<'a> Waits<'a> {
             cause,
             remedies: Vec::new(),
             avoids_outage: false,
+            is_planned: false,
             survey: None,
         })))
     }
@@ -260,6 +274,22 @@ impl<'a> Waits<'a> {
             avoids_outage: counts.sum(|_, state| state == task::RUNNING) > 0,
             ..command
         }))
+    }
+
+    /// Returns true if a drain is the reason why a slot with these `tasks` cannot use its `home`.
+    ///
+    /// A drained host may also be down, since that is when it reboots. But it counts as lost once it
+    /// has stayed away too long, or if it went down before its task had stopped.
+    fn is_in_maintenance(&self, home: &Home, tasks: &[Arc<Task>]) -> Result<bool, StoreError> {
+        let node = self.view.get::<Node>(&home.node_id)?;
+        let Some(node) = node.filter(|node| task::is_drained(node)) else {
+            return Ok(false);
+        };
+
+        let mut on_node = tasks.iter().filter(|task| task.node_id == node.id);
+        let is_rebooting = on_node.all(|task| task::is_terminal(task))
+            && self.elapsed(node.meta().updated_at) < MAINTENANCE_MAX;
+        Ok(!task::is_down(&node) || is_rebooting)
     }
 
     fn serving_predecessor(

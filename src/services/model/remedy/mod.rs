@@ -93,6 +93,12 @@ pub enum Remedy {
         node: NodeRef,
         unmet: Vec<String>,
     },
+    /// Move a service to the node to which the operator has copied its data. `None` stands for any of
+    /// many nodes.
+    UseCopy {
+        service: String,
+        node: Option<NodeRef>,
+    },
     RemoveConstraints {
         service: String,
         constraints: Vec<String>,
@@ -363,6 +369,16 @@ impl Remedy {
                 removal_flags(unmet),
                 if unmet.is_empty() { "" } else { IN_STACK_FILE }
             ),
+            Remedy::UseCopy { service, node } => {
+                let (name, constraint) = match node {
+                    Some(NodeRef { id, name }) => (name.as_str(), format!("node.id=={id}")),
+                    None => ("NODE", "node.hostname==NODE".to_owned()),
+                };
+                format!(
+                    "if you have copied the current data to node {name}, run `swarmctl service \
+                     update --constraint-add {constraint} {service}`"
+                )
+            }
             Remedy::RemoveConstraints {
                 service,
                 constraints,

@@ -1,13 +1,19 @@
 //! Diagnoses and remedies for tasks that are separated from the data of their local volumes.
 
-use super::class::{Affinity, DataUse};
+use super::class::{Affinity, DataUse, Writers};
 use super::decision::{Decision, Home};
 use super::homes::{Homes, LeftData, MissedData};
+use super::pin::admits;
 use super::spec::{Replica, names_node};
 use crate::api::constraint::Constraint;
+use crate::api::naming::is_directory;
 use crate::api::task;
-use crate::api::types::{Service, ServiceSpec, Task};
+use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::services::model::remedy::{NodeRef, Remedy};
+use crate::storage::{By, ReadTx, StoreError};
+
+/// Maximum number of nodes that are each offered as the place of a copy.
+const COPY_NODES_MAX: usize = 3;
 
 /// A description of how a task is separated from its volume's data, with the remedies.
 #[derive(Debug, Clone)]
@@ -156,11 +162,51 @@ fn has_chosen(spec: &ServiceSpec) -> bool {
     Affinity::labelled(spec).is_some() || names_node(spec.task())
 }
 
+/// Returns the remedies for an operator who has copied a service's data from its `home` to another
+/// node, and has moved the node label that its constraints ask for.
+///
+/// A label does not move a home, since that node might have no data. A pin does. It would apply to all
+/// replicas, so it is offered only for a single one.
+pub(crate) fn use_copy(
+    view: &ReadTx,
+    service: &Service,
+    home: &Home,
+) -> Result<Vec<Remedy>, StoreError> {
+    let name = &service.spec().annotations().name;
+    let constraints = &service.spec().task().placement().constraints;
+    let is_single = task::is_replicated(service) && task::replicas(service) == 1;
+    let is_excluded = view
+        .get::<Node>(&home.node_id)?
+        .is_some_and(|node| !admits(constraints, &node));
+    if !is_single || !is_excluded || home.service != *name {
+        return Ok(Vec::new());
+    }
+
+    // Adding a constraint that the service already has would change nothing.
+    let mut nodes = view.find::<Node>(By::All)?;
+    nodes.retain(|node| {
+        let is_active = task::is_ready(node) && !task::is_drained(node) && !task::is_paused(node);
+        let is_pinned = constraints.contains(&format!("node.id=={}", node.id));
+        is_active && !is_pinned && admits(constraints, node)
+    });
+
+    let mut targets = Vec::from_iter(nodes.iter().map(|node| Some(NodeRef::from(&**node))));
+    if targets.len() > COPY_NODES_MAX {
+        targets = vec![None];
+    }
+    let use_copy = |node| Remedy::UseCopy {
+        service: name.clone(),
+        node,
+    };
+    Ok(targets.into_iter().map(use_copy).collect())
+}
+
 /// Returns the remedies that start a `task` away from its `home`. Those that give up the data are left
 /// out unless `is_lost` is set.
 ///
 /// The affinity `prefer` suits a directory on a share that the managers cannot see, and a proxy or a
 /// cache with one replica. With several, it would let each of them start on an empty volume in turn.
+/// It never suits a database server with a named volume, even if we cannot find its data directory.
 pub(crate) fn leave(
     homes: &Homes,
     service: &Service,
@@ -171,14 +217,16 @@ pub(crate) fn leave(
     let spec = service.spec();
     let name = spec.annotations().name.clone();
     let is_single = task::is_replicated(service) && task::replicas(service) == 1;
-    let may_prefer = is_lost && is_single && !DataUse::of(spec).is_database();
+    let is_server = matches!(DataUse::of(spec).writers(), Writers::OneServer);
+    let may_prefer = is_lost && is_single && !is_server;
+    let has_named_volume = Replica::of_task(task)
+        .is_some_and(|replica| replica.writable.iter().any(|name| !is_directory(name)));
+    let may_be_shared = home.is_of_directories() && !(is_server && has_named_volume);
 
     let mut remedies = Vec::new();
     match (has_chosen(spec), may_prefer) {
         (false, true) => remedies.push(Remedy::Prefer { service: name }),
-        (false, false) if home.is_of_directories() => {
-            remedies.push(Remedy::DeclareShared { service: name })
-        }
+        (false, false) if may_be_shared => remedies.push(Remedy::DeclareShared { service: name }),
         _ => {}
     }
 

@@ -216,6 +216,7 @@ impl Checks<'_> {
             subject: subject.to_owned(),
             message: message.into(),
             fix: lines.join("\n"),
+            cause: format!("{kind:?}"),
             task_error: String::new(),
         };
 
@@ -277,7 +278,7 @@ impl Checks<'_> {
                     subject: CLUSTER.to_owned(),
                     message: format!("{} more findings of this kind", omitted.len()),
                     fix: ManagerRemedy::FixOthers.to_string(),
-                    task_error: String::new(),
+                    ..Finding::default()
                 });
             }
         }

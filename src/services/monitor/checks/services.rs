@@ -257,6 +257,9 @@ fn check_waits(checks: &mut Checks<'_>, service: &ServiceFacts) {
 
         let severity = critical_if(wait.is_critical());
         let finding = checks.add(kind, severity, &subject, message, wait.remedies.clone());
+        if let Some(node_id) = wait.awaited_node_id() {
+            finding.cause += &format!(" {node_id}");
+        }
         if kind == Kind::TaskStuck {
             finding.task_error = failures::cause(&wait.task);
         }

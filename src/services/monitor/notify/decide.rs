@@ -1,9 +1,13 @@
 //! The decision of what to send: a pure state machine from observations to events.
 //!
 //! A finding is identified by its check and subject. It is *open* from its announcement until its
-//! end has been sent. The leader records the open findings, and a new leader takes them over. A new
-//! leader also repeats the rollbacks of the last [`HANDOVER`], which the old one may not have sent.
+//! end has been sent. Meanwhile it is sent again if its cause or severity changes, so that the warning
+//! about a planned drain does not hide the loss of the next host.
+//!
+//! The leader records the open findings, and a new leader takes them over. A new leader also repeats
+//! the rollbacks of the last [`HANDOVER`], which the old one may not have sent.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,13 +16,12 @@ use tokio::time::Instant;
 use super::event::{Event, Rollback};
 use crate::api::admin::Finding;
 use crate::services::leader::reconcile::Now;
+use crate::services::model::wait::MAINTENANCE_MAX;
 use crate::services::monitor::checks::FINDINGS_PER_CHECK_MAX;
 
 /// Time for which a finding must last without a break. A stall, an election or the restart of a
 /// manager takes less, and three stalls in a minute do not add up.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(15);
-/// Time for which a host in maintenance may be away, for example to install updates and reboot.
-const MAINTENANCE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Time for which an open finding must be absent. It grows by [`CLEAR_FACTOR`] each time that the
 /// finding returns, up to [`CLEAR_AFTER_MAX`].
 const CLEAR_AFTER: Duration = Duration::from_secs(60);
@@ -88,39 +91,80 @@ impl Observation {
 
 /// The state that debounces the messages about one finding.
 struct Tracked {
-    /// The first of the observations that have listed it without a break; `None` while it is absent.
-    present_since: Option<Instant>,
+    /// The first of the observations that have had news of it without a break.
+    news_since: Option<Instant>,
     last_seen: Instant,
-    /// The finding as it was announced, while it is open.
+    /// The finding as it was last announced, while it is open.
     open: Option<Finding>,
+    /// The announced causes that have not ended, each with the time at which it was last seen.
+    announced: Vec<(Finding, Instant)>,
     clear_after: Duration,
 }
 
 impl Tracked {
     fn new(now: Instant) -> Tracked {
         Tracked {
-            present_since: None,
+            news_since: None,
             last_seen: now,
             open: None,
+            announced: Vec::new(),
             clear_after: CLEAR_AFTER,
         }
     }
 
-    /// Notes that the finding is present. Returns it if it has lasted and is new, or now critical.
-    fn see(&mut self, finding: &Finding, now: Instant) -> Option<Event> {
-        let present_since = *self.present_since.get_or_insert(now);
+    /// Notes that the finding is `present`, once for each of its causes. Returns what is to be sent.
+    ///
+    /// A higher severity is sent at once, and a new cause when it has lasted. A lower severity is a
+    /// partial end, so it waits as long as an end does.
+    fn see(&mut self, present: &[&Finding], now: Instant) -> Vec<Event> {
         self.last_seen = now;
-
-        let is_news = match &self.open {
-            None => now - present_since >= ANNOUNCE_AFTER,
-            Some(open) => finding.severity() > open.severity(),
+        let news = self.news(present, now);
+        let Some(severity) = news.first().map(Finding::severity) else {
+            self.news_since = None;
+            return Vec::new();
         };
-        if !is_news {
-            return None;
+
+        let change = self.open.as_ref().map(|it| severity.cmp(&it.severity()));
+        let news_since = *self.news_since.get_or_insert(now);
+        if change != Some(Ordering::Greater) && now - news_since < ANNOUNCE_AFTER {
+            return Vec::new();
+        }
+        if change == Some(Ordering::Less) {
+            self.slow_down();
         }
 
-        self.open = Some(finding.clone());
-        Some(Event::Appeared(finding.clone()))
+        self.news_since = None;
+        self.open = news.last().cloned();
+        self.announced.retain(|(it, _)| it.severity() == severity);
+        self.announced
+            .extend(news.iter().map(|it| (it.clone(), now)));
+        news.into_iter().map(Event::Appeared).collect()
+    }
+
+    /// Forgets the causes that have ended. Returns the `present` ones that have not been announced,
+    /// unless a more severe one exists.
+    fn news(&mut self, present: &[&Finding], now: Instant) -> Vec<Finding> {
+        let is_same = |a: &Finding, b: &Finding| a.cause == b.cause && a.severity == b.severity;
+        self.announced.retain_mut(|(announced, last_seen)| {
+            if present.iter().any(|it| is_same(it, announced)) {
+                *last_seen = now;
+            }
+            now - *last_seen < self.clear_after
+        });
+
+        let announced = self.announced.iter().map(|(finding, _)| finding);
+        let all = announced.clone().chain(present.iter().copied());
+        let highest = all.map(Finding::severity).max();
+
+        let mut news: Vec<Finding> = Vec::new();
+        for &finding in present {
+            let is_known = announced.clone().any(|it| is_same(it, finding))
+                || news.iter().any(|it| is_same(it, finding));
+            if Some(finding.severity()) == highest && !is_known {
+                news.push(finding.clone());
+            }
+        }
+        news
     }
 
     /// Ends an open finding that has been absent for long enough.
@@ -129,8 +173,14 @@ impl Tracked {
             return None;
         }
         let finding = self.open.take()?;
-        self.clear_after = CLEAR_AFTER_MAX.min(self.clear_after * CLEAR_FACTOR);
+        self.announced.clear();
+        self.slow_down();
         Some(Event::Cleared(finding))
+    }
+
+    /// Makes the next end wait longer, so that a finding which comes and goes is sent less often.
+    fn slow_down(&mut self) {
+        self.clear_after = CLEAR_AFTER_MAX.min(self.clear_after * CLEAR_FACTOR);
     }
 }
 
@@ -163,11 +213,16 @@ impl Decider {
         self.tracked.values().any(|tracked| tracked.open.is_some())
     }
 
+    /// Returns the open findings, each once for every announced cause.
     pub(crate) fn open_findings(&self) -> Vec<Finding> {
-        self.tracked
-            .values()
-            .filter_map(|tracked| tracked.open.clone())
-            .collect()
+        let mut findings = Vec::new();
+        for tracked in self.tracked.values() {
+            if tracked.announced.is_empty() {
+                findings.extend(tracked.open.clone());
+            }
+            findings.extend(tracked.announced.iter().map(|(finding, _)| finding.clone()));
+        }
+        findings
     }
 
     /// Returns the time of the earliest rollback that may have to be sent, in Unix seconds.
@@ -206,6 +261,10 @@ impl Decider {
                 .entry(key(finding))
                 .or_insert_with(|| Tracked::new(now));
             tracked.open.get_or_insert_with(|| finding.clone());
+            tracked
+                .announced
+                .retain(|(it, _)| it.cause != finding.cause);
+            tracked.announced.push((finding.clone(), now));
             tracked.last_seen = now;
         }
     }
@@ -236,12 +295,20 @@ impl Decider {
             self.tracked.retain(|key, _| listed.contains(key));
         }
 
-        let mut events = Vec::new();
+        let mut causes: BTreeMap<_, Vec<&Finding>> = BTreeMap::new();
         for finding in &observation.findings {
-            let key = key(finding);
+            causes.entry(key(finding)).or_default().push(finding);
+        }
+
+        // The events keep the order of the findings.
+        let mut events = Vec::new();
+        for key in observation.findings.iter().map(key) {
+            let Some(present) = causes.remove(&key) else {
+                continue;
+            };
             if self.tracked.len() < TRACKED_MAX || self.tracked.contains_key(&key) {
                 let tracked = self.tracked.entry(key).or_insert_with(|| Tracked::new(now));
-                events.extend(tracked.see(finding, now));
+                events.extend(tracked.see(&present, now));
             }
         }
         events
@@ -266,7 +333,7 @@ impl Decider {
         let mut events = Vec::new();
         for tracked in self.tracked.values_mut() {
             if tracked.last_seen < now {
-                tracked.present_since = None;
+                tracked.news_since = None;
             }
 
             // A finding that could not be checked has not ended.

@@ -93,6 +93,52 @@ fn finding_is_sent_when_it_has_lasted_turns_critical_and_has_ended() {
     assert_eq!(manager.watch(&healthy, 2 * HOUR), ["55s cleared web"]);
 }
 
+/// Returns an observation in which each of `causes` gives the service `db` a finding.
+fn caused_by(severity: &str, causes: &[&str]) -> Observation {
+    let findings = causes.iter().map(|cause| Finding {
+        cause: cause.to_string(),
+        ..finding(severity, "db")
+    });
+    Observation {
+        findings: findings.collect(),
+        ..Observation::new(Role::Leader)
+    }
+}
+
+#[test]
+fn open_finding_is_sent_again_for_each_new_cause() {
+    let mut manager = Manager::new();
+    let mut watch = |causes: &[&str], secs| manager.watch(&caused_by("critical", causes), secs);
+    assert_eq!(watch(&["a"], HOUR), ["15s critical db"]);
+    assert_eq!(watch(&["a", "blip"], 15), NOTHING);
+    assert_eq!(watch(&["a"], MINUTE), NOTHING);
+    assert_eq!(watch(&["b"], 30), ["15s critical db"]);
+    for causes in [&["a"][..], &["b"], &["a", "b"], &["a"]] {
+        assert_eq!(watch(causes, 30), NOTHING);
+    }
+
+    // A new leader repeats no recorded cause, but sends one that began during the election.
+    let recorded = manager.decider.open_findings();
+    for (causes, expected) in [
+        (["a", "b"], &NOTHING[..]),
+        (["a", "c"], &["15s critical db"]),
+    ] {
+        let mut observation = caused_by("critical", &causes);
+        observation.recorded.clone_from(&recorded);
+        assert_eq!(Manager::new().watch(&observation, HOUR), expected);
+    }
+}
+
+#[test]
+fn finding_that_has_become_a_warning_can_turn_critical_again() {
+    let mut manager = Manager::new();
+    let mut watch = |severity, secs| manager.watch(&caused_by(severity, &["a"]), secs);
+    assert_eq!(watch("critical", HOUR), ["15s critical db"]);
+    assert_eq!(watch("warning", HOUR), ["70s warning db"]);
+    assert_eq!(watch("critical", MINUTE), ["0s critical db"]);
+    assert_eq!(watch("warning", 4 * MINUTE), NOTHING);
+}
+
 #[test]
 fn repeated_stalls_do_not_add_up() {
     let cut_off = seeing(Role::WithoutQuorum, &["cluster"]);

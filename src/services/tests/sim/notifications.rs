@@ -84,6 +84,9 @@ impl Cluster {
         }
 
         let describe = |event| match event {
+            Event::Appeared(finding) if finding.severity() == Severity::Critical => {
+                format!("critical {} {}", finding.check, finding.subject)
+            }
             Event::Appeared(finding) => format!("{} {}", finding.check, finding.subject),
             Event::Cleared(finding) => format!("cleared {} {}", finding.check, finding.subject),
             Event::RolledBack(rollback) => format!("rollback of {}", rollback.image),
@@ -141,6 +144,48 @@ fn drain_reports_only_the_database_and_its_end_outlasts_a_reboot_of_the_leader()
     assert_eq!(
         cluster.listen(3 * MINUTE),
         ["cleared volume_unavailable db"]
+    );
+}
+
+/// Returns a cluster whose database on n1 has been announced as waiting for that node's drain.
+fn with_drained_database() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.run("pause n2\npause n3\ndeploy db volume=data\nwait 30s");
+    cluster.run("activate n2\nactivate n3\ndrain n1");
+    assert_eq!(cluster.listen(MINUTE), ["volume_unavailable db"]);
+    cluster
+}
+
+/// Lets time pass, and returns what the managers send about the database.
+fn news_of_database(cluster: &mut Cluster, duration: Duration) -> Vec<String> {
+    let mut events = cluster.listen(duration);
+    events.retain(|event| event.ends_with(" db"));
+    events
+}
+
+#[test]
+fn planned_drain_does_not_hide_the_loss_of_the_next_host() {
+    let mut cluster = with_drained_database();
+    cluster.run("update db on=n2\nwait 20s\npower-off n2");
+    cluster.fail_over();
+    assert_eq!(
+        news_of_database(&mut cluster, 2 * MINUTE),
+        ["critical volume_unavailable db"]
+    );
+
+    // Draining a host that is already down plans nothing.
+    cluster.run("drain n2");
+    assert!(news_of_database(&mut cluster, 3 * MINUTE).is_empty());
+}
+
+#[test]
+fn drained_host_may_reboot_but_not_stay_away() {
+    let mut cluster = with_drained_database();
+    cluster.run("power-off n1");
+    assert!(cluster.listen(14 * MINUTE).is_empty());
+    assert_eq!(
+        cluster.listen(3 * MINUTE),
+        ["critical volume_unavailable db"]
     );
 }
 
