@@ -123,6 +123,12 @@ def check_workload(page):
     expect(page.locator("#findings")).to_contain_text("swarmctl service logs shop_mailer")
     expect(page.locator("#findings")).to_contain_text("swarmctl service explain shop_search")
 
+    # On a phone, a long status leaves the name on one line.
+    page.set_viewport_size({"width": 390, "height": 720})
+    assert page.evaluate("""() => [...document.querySelectorAll('#services a')]
+        .find((link) => link.textContent === 'shop_search')?.getClientRects().length === 1""")
+    page.set_viewport_size({"width": 1280, "height": 720})
+
 
 def check_service_detail(page):
     """Follows a stack to the error of a failing task."""
