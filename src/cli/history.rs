@@ -7,6 +7,7 @@ use super::output::{message_json, object_json, sanitize, table};
 use super::source::Source;
 use crate::api::admin::*;
 use crate::api::time;
+use crate::note;
 use crate::services::model::history::query::{self, actor_text};
 use crate::storage::AnyObject;
 use crate::storage::store::ReadTx;
@@ -46,9 +47,9 @@ impl ListArgs {
     /// they reach the limit, or if an object has none.
     pub fn render(&self, records: &[HistoryRecord]) -> anyhow::Result<(String, Value)> {
         if records.len() == self.limit as usize {
-            eprintln!("Showing the newest {} changes; see --limit.", self.limit);
+            note!("Showing the newest {} changes; see --limit.", self.limit);
         } else if records.is_empty() && self.object.is_some() && self.stack.is_none() {
-            eprintln!("No changes of such an object; for a stack, use --stack.");
+            note!("No changes of such an object; for a stack, use --stack.");
         }
 
         let records = records.iter().rev();
@@ -169,7 +170,7 @@ pub fn read_offline<R>(
 ) -> anyhow::Result<R> {
     let inspection = &source.inspection;
     if let Some(warning) = inspection.describe_lag() {
-        eprintln!("warning: {warning}");
+        note!("warning: {warning}");
     }
 
     let store = inspection.store()?;

@@ -4,12 +4,14 @@
 //! text must neither control the operator's terminal nor pass for a line of ours, so every function
 //! here but [`print_verbatim`] blanks or escapes control characters. Colours therefore need
 //! a [`Text`](super::text::Text).
+//!
+//! Messages and tables are [fitted](super::layout) to a terminal. Data, such as JSON or a key, is not.
 
+use super::layout::{self, Stream};
 use crate::api;
 use crate::storage::AnyObject;
 use clap::CommandFactory;
 use clap_complete::Shell;
-use comfy_table::{ContentArrangement, Table, presets};
 use prost::Name;
 use prost_reflect::{DynamicMessage, SerializeOptions};
 use std::borrow::Cow;
@@ -46,8 +48,18 @@ macro_rules! cells {
 #[macro_export]
 macro_rules! note {
     ($($argument:tt)+) => {
-        eprintln!("{}", $crate::cli::output::sanitize(&format!($($argument)+)))
+        $crate::cli::output::print_note(&format!($($argument)+))
     };
+}
+
+/// Implements [`note!`](crate::note).
+pub fn print_note(line: &str) {
+    eprint_text(&(sanitize(line) + "\n"));
+}
+
+/// Like [`print_text`], on standard error.
+pub fn eprint_text(text: &str) {
+    eprint!("{}", Stream::Stderr.fit(&sanitize_lines(text)));
 }
 
 /// Prints rows in the given format. Ignores a broken pipe.
@@ -58,23 +70,18 @@ pub fn print_rows<R: Row>(format: Format, rows: &[R]) -> anyhow::Result<()> {
     }
 }
 
-/// Renders a borderless table with a trailing newline.
+/// Renders a borderless table for standard output, with a trailing newline.
 pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Disabled)
-        .set_header(columns);
-    for row in rows {
-        table.add_row(row.iter().map(|cell| sanitize(cell)).collect::<Vec<_>>());
-    }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
+    layout::table(columns, &sanitize_rows(rows), Stream::Stdout.width())
+}
 
-    table
-        .lines()
-        .map(|line| format!("{}\n", line.trim_end()))
+/// Like [`table`], for columns that the user has chosen, and that thus all stay in their rows.
+pub fn custom_table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    layout::table(columns, &sanitize_rows(rows), /* width */ None)
+}
+
+fn sanitize_rows(rows: impl Iterator<Item = Vec<String>>) -> Vec<Vec<String>> {
+    rows.map(|row| row.iter().map(|cell| sanitize(cell)).collect())
         .collect()
 }
 
@@ -125,7 +132,7 @@ pub fn error_chain(error: &anyhow::Error) -> String {
 
 /// Prints a serialisable value as indented JSON.
 pub fn print_json<T: serde::Serialize>(value: &T) -> anyhow::Result<()> {
-    print_line(escape_json(&serde_json::to_string_pretty(value)?))
+    print_data(&(escape_json(&serde_json::to_string_pretty(value)?) + "\n"))
 }
 
 /// Prints a protobuf message as indented JSON; see [`message_json`].
@@ -152,10 +159,15 @@ pub fn print_line(line: impl Display) -> anyhow::Result<()> {
 
 /// Writes lines to standard output, without terminal escapes. Ignores a broken pipe.
 pub fn print_text(text: &str) -> anyhow::Result<()> {
+    print_verbatim(&Stream::Stdout.fit(&sanitize_lines(text)))
+}
+
+/// Like [`print_text`], for lines that must stay whole, such as a document, a path or a key.
+pub fn print_data(text: &str) -> anyhow::Result<()> {
     print_verbatim(&sanitize_lines(text))
 }
 
-/// Like [`print_text`], for a value that the user has asked for as it is stored.
+/// Like [`print_data`], for a value that the user has asked for as it is stored.
 pub fn print_verbatim(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -168,7 +180,7 @@ pub fn print_verbatim(text: &str) -> anyhow::Result<()> {
 pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut C::command(), program, &mut script);
-    print_text(&String::from_utf8_lossy(&script))
+    print_data(&String::from_utf8_lossy(&script))
 }
 
 /// Converts a protobuf message to canonical JSON: camel-case fields, enum names, base64 bytes and

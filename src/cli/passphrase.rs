@@ -9,6 +9,7 @@ use anyhow::{Context as _, anyhow};
 use zeroize::Zeroizing;
 
 use crate::identity::CaPassphrases;
+use crate::note;
 use crate::services::backups::read_existing_passphrase;
 use crate::storage::backup::{Backup, BackupError, Manifest, Passphrase};
 use crate::storage::dir::state_dir::is_backup;
@@ -60,7 +61,7 @@ impl PassphraseArgs {
             return Err(self.refusal(path));
         }
         if env_value().is_some() {
-            eprintln!(
+            note!(
                 "warning: ignoring ${PASSPHRASE_ENV}: {} is not a backup, so no passphrase protects it",
                 path.display()
             );
@@ -109,7 +110,7 @@ pub fn warn_if_ca_passphrase_missing(manifest: &Manifest) {
     if manifest.ca_key_encrypted
         && !CaPassphrases::from_env().is_ok_and(|passphrases| passphrases.is_set())
     {
-        eprintln!(
+        note!(
             "Warning: the root CA key in this backup is encrypted, and the backup does not hold its \
              passphrase (the KEK). Before you start swarmd, check that /etc/default/swarmd sets \
              SWARM_ROOT_CA_PASSPHRASE_FILE to the passphrase of the backup's time. Without it, no \

@@ -7,6 +7,7 @@
 
 use std::ops::Add;
 
+use super::layout::Stream;
 use super::output::{print_verbatim, sanitize, sanitize_lines};
 
 /// The reason to make a word stand out.
@@ -49,7 +50,7 @@ impl Text {
             };
             output += &style.apply_to(piece).to_string();
         }
-        print_verbatim(&output)
+        print_verbatim(&Stream::Stdout.fit(&output))
     }
 }
 

@@ -83,8 +83,18 @@ pub fn age(timestamp: Option<&prost_types::Timestamp>, now: &prost_types::Timest
 
 /// Formats a duration such as `1m 30s`. Returns an empty string for `None`.
 pub fn format_duration(duration: Option<&prost_types::Duration>) -> String {
-    let format = |duration| humantime::format_duration(time::to_std_or_zero(Some(duration)));
-    duration.map_or_else(String::new, |duration| format(duration).to_string())
+    const DAY_SECS: u64 = 24 * 3600;
+    let Some(duration) = duration else {
+        return String::new();
+    };
+
+    // With months, 90 days would be "2months 29days 2h 52m 48s".
+    let duration = time::to_std_or_zero(Some(duration));
+    let days = duration.as_secs() / DAY_SECS;
+    if days > 1 && duration == Duration::from_secs(days * DAY_SECS) {
+        return format!("{days}days");
+    }
+    humantime::format_duration(duration).to_string()
 }
 
 #[cfg(test)]
@@ -118,6 +128,9 @@ mod tests {
         assert_eq!(parse_duration("1m30s").map(|d| d.seconds), Ok(90));
         assert_eq!(parse_duration("0").map(|d| d.seconds), Ok(0));
         assert!(parse_duration("soon").is_err());
+        let expiry = parse_duration("2160h").unwrap();
+        assert_eq!(format_duration(Some(&expiry)), "90days");
+        assert_eq!(parse_duration("90days"), Ok(expiry));
         assert_eq!(
             format_duration(Some(&prost_types::Duration {
                 seconds: 90,

@@ -9,6 +9,19 @@ use crate::storage::backup::{Backup, BackupError};
 use crate::storage::dir::remedy::{Remedy, shell_word};
 use crate::storage::dir::state_dir::is_backup;
 
+/// Fails if `path` is a file, which is most likely the archive of a backup that was copied away.
+pub fn reject_archive(path: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !path.is_file(),
+        "cannot open {}: it is a file, and a backup is a directory; if it is an archive, unpack it \
+         with `mkdir -m 700 unpacked && tar -C unpacked -xf {}`, and name the backup or the swarm \
+         directory that it holds",
+        path.display(),
+        shell_word(&path.to_string_lossy())
+    );
+    Ok(())
+}
+
 /// Returns the remedy for corrupt data in the state directory or backup at `path`.
 pub fn remedy(path: &Path) -> String {
     if is_backup(path) {

@@ -27,5 +27,5 @@ pub mod simulated;
 mod supervisor;
 
 pub use config::{NodeConfig, NodeKeys};
-pub use error::NodeError;
+pub use error::{NodeError, PreflightError};
 pub use running::Node;

@@ -100,10 +100,9 @@ fn take_over(role: &str) {
             &pair.host.ip.to_string(),
         ]);
     }
-    assert_contains(
-        &pair.sh("swarmctl cluster resume --yes"),
-        "The cluster is paused",
-    );
+    let report = pair.sh("swarmctl cluster resume --yes");
+    assert_contains(&report, "The cluster is paused");
+    assert!(!report.contains("Before you resume it"), "{report}");
     let node_query = "docker node ls --format '{{.Hostname}} {{.Status}} {{.ManagerStatus}}'";
     pair.wait_output(node_query, "host1 Ready Leader\nhost2 Ready");
     pair.sh("docker service scale -d web=2");

@@ -10,7 +10,9 @@ use crate::print::Format;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::source::Source;
 use swarm_manager::cli::unlock::UnlockArgs;
+use swarm_manager::cli::verdict::reject_archive;
 use swarm_manager::identity::UnlockKey;
+use swarm_manager::note;
 use swarm_manager::raft::{is_diverged, is_incomplete};
 use swarm_manager::storage::backup::{Passphrase, list};
 use swarm_manager::storage::dir::state_dir::is_backup;
@@ -43,9 +45,7 @@ impl ReadArgs {
             && is_backup(&self.dir)
             && directory.source.sealed_backup().is_none()
         {
-            eprintln!(
-                "warning: this backup is not encrypted, so the passphrase does not protect it"
-            );
+            note!("warning: this backup is not encrypted, so the passphrase does not protect it");
         }
         Ok(directory)
     }
@@ -66,12 +66,14 @@ impl Directory {
         keys: &[UnlockKey],
         passphrase: Option<&Passphrase>,
     ) -> anyhow::Result<Directory> {
+        reject_archive(path)?;
+
         // Docker's format is read by converting it into a temporary state directory.
         if is_docker_directory(path) {
             let mut source = docker::Source::open(path, keys, OnCorruption::Fail)?;
             let (inspection, conversion) = TempConversion::create(&mut source, Mode::InPlace)?;
             for warning in &conversion.summary.warnings {
-                eprintln!("warning: {warning}");
+                note!("warning: {warning}");
             }
             return Ok(Directory {
                 source: Source::from(inspection),
@@ -93,7 +95,7 @@ impl Directory {
         if self.docker.is_none()
             && let Some(warning) = self.describe_lag()
         {
-            eprintln!("warning: {warning}");
+            note!("warning: {warning}");
         }
     }
 
@@ -101,13 +103,13 @@ impl Directory {
     /// its history.
     pub fn warn_if_unreliable(&self) {
         if is_diverged(self) {
-            eprintln!(
+            note!(
                 "warning: this manager's data differed from that of the majority; prefer the data \
                  or a backup of another manager"
             );
         }
         if is_incomplete(self) {
-            eprintln!(
+            note!(
                 "warning: this manager had not caught up after joining, so it lacks acknowledged \
                  writes; `swarm-db salvage` brings back the data that it had before"
             );

@@ -25,14 +25,18 @@ mod restore_source;
 
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
     Outcome, backup, diff, export, history, import, inspect, log, objects, recover, renew_certs,
     restore, stats, verify,
 };
+use swarm_manager::cli::layout;
+use swarm_manager::cli::mistakes::{self, Redirect};
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::cli::verdict;
+use swarm_manager::note;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,10 +48,12 @@ Examples:
   swarm-db history /var/lib/swarmd --stack shop
   swarm-db log /var/lib/swarmd --from 1200 --limit 20
   swarm-db backup /var/lib/swarmd /var/backups/swarmd
-  swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd
+  swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 \\
+    /var/lib/swarmd
   swarm-db rejoin /var/lib/swarmd --join-addr 10.0.0.5
   swarm-db salvage /var/lib/swarmd
-  swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover --dry-run
+  swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover \\
+    --dry-run
   swarm-db renew-certs /var/lib/swarmd
   swarm-db stats /var/lib/swarmd
   swarm-db diff /var/lib/swarmd /mnt/restored
@@ -57,16 +63,18 @@ Examples:
 Exit status:
   0  success
   1  invalid arguments, or the directory cannot be opened
-  2  corrupt or unreadable data (inspect: a manager could not write, or a restore would fail)
+  2  corrupt or unreadable data (inspect: a manager could not write, or a
+     restore would fail)
   3  the directories differ (diff)
 
-A backup can be used in place of a state directory, but has no raft log. An encrypted one needs
---passphrase-file, and is decrypted in $TMPDIR.
+A backup can be used in place of a state directory, but has no raft log. An
+encrypted one needs --passphrase-file, and is decrypted in $TMPDIR.
 
-A copy of /var/lib/docker/swarm can be read too. It is converted in $TMPDIR, which needs 100 MiB
-plus three times the size of the data.
+A copy of /var/lib/docker/swarm can be read too. It is converted in $TMPDIR,
+which needs 100 MiB plus three times the size of the data.
 
-Otherwise, reading needs a few KiB in $TMPDIR; if that disk is full, set TMPDIR=/dev/shm.";
+Otherwise, reading needs a few KiB in $TMPDIR; if that disk is full, set
+TMPDIR=/dev/shm.";
 
 #[derive(Parser)]
 #[command(name = "swarm-db", version, after_help = EXAMPLES)]
@@ -115,6 +123,13 @@ enum Command {
     ManPages { dir: std::path::PathBuf },
 }
 
+const RESTORE_TIP: &str = "with the package, run `swarm-db restore BACKUP /var/lib/swarmd`; a backup \
+     is a directory, so unpack an archive with `tar` first";
+const REDIRECTS: &[Redirect] = &[(
+    &["status"],
+    "run `swarm-db inspect DIR` for a stopped node, or `swarmctl cluster status`",
+)];
+
 fn main() -> ExitCode {
     swarm_manager::spawn::disable_core_dumps();
     // RocksDB and raft-engine create files with the default mode; keep them private.
@@ -122,7 +137,8 @@ fn main() -> ExitCode {
     #[cfg(feature = "failpoints")]
     crash::arm_failpoints();
 
-    let cli = match Cli::try_parse() {
+    layout::enable();
+    let cli = match parse() {
         Ok(cli) => cli,
         // clap would exit with 2, which a script would take for corruption.
         Err(error) => {
@@ -158,7 +174,7 @@ fn main() -> ExitCode {
     let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
     exit_code.unwrap_or_else(|error| {
         let refusal = verdict::describe_refusal(&error);
-        eprintln!(
+        note!(
             "Error: {}",
             refusal.as_ref().unwrap_or(&error_chain(&error))
         );
@@ -167,6 +183,17 @@ fn main() -> ExitCode {
         } else {
             ExitCode::FAILURE
         }
+    })
+}
+
+fn parse() -> Result<Cli, clap::Error> {
+    let args = Vec::from_iter(std::env::args_os());
+    Cli::try_parse_from(&args).map_err(|error| {
+        let is_restore = args.get(1).is_some_and(|word| word == "restore");
+        if is_restore && error.kind() == ErrorKind::MissingRequiredArgument {
+            return mistakes::with_tip(error, RESTORE_TIP);
+        }
+        mistakes::redirect(error, &Cli::command(), &args, REDIRECTS)
     })
 }
 

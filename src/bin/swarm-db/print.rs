@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 
 use serde::Serialize;
 
+use swarm_manager::cli::layout::Stream;
 use swarm_manager::cli::output::{escape_json, table};
 
 /// Rows per table page. Each page has its own header and column widths.
@@ -54,12 +55,23 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 pub fn result(
     format: Format,
     value: &impl Serialize,
-    print_text: impl FnOnce(&mut BufferedStdout) -> io::Result<()>,
+    print_text: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
 ) -> anyhow::Result<()> {
     match format {
-        Format::Table => to_stdout(|out| Ok(print_text(out)?)),
+        Format::Table => to_stdout(|out| Ok(paragraphs(out, print_text)?)),
         _ => document(format, value),
     }
+}
+
+/// Writes what `print` writes, fitted to the terminal.
+pub fn paragraphs(
+    out: &mut impl Write,
+    print: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut text = Vec::new();
+    print(&mut text)?;
+    let fitted = Stream::Stdout.fit(&String::from_utf8_lossy(&text));
+    out.write_all(fitted.as_bytes())
 }
 
 /// Prints one value as a complete document. Any format but YAML produces JSON.

@@ -8,6 +8,7 @@ use swarm_manager::api::ids::has_id_prefix;
 use swarm_manager::api::naming::{lower, short_task_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::{Node, Task};
+use swarm_manager::note;
 use swarm_manager::storage::inspect::{Index, Inspection};
 use swarm_manager::storage::{AnyObject, StoreError, StoreObject as _, Table};
 
@@ -61,7 +62,7 @@ impl Matches {
         match (self.objects.pop(), self.read_error) {
             (Some(object), None) => Ok(object),
             (Some(object), Some(error)) => {
-                eprintln!("warning: a row that may match too cannot be read: {error}");
+                note!("warning: a row that may match too cannot be read: {error}");
                 Ok(object)
             }
             (None, Some(error)) => bail!("{kind} {reference} cannot be read: {error}"),

@@ -9,6 +9,7 @@ use crate::directory::{Directory, reject_backup_collection, reject_docker};
 use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::cli::verdict::reject_archive;
 use swarm_manager::identity::{NodeKey, UnlockKey};
 use swarm_manager::manager::recovery::last_write;
 use swarm_manager::raft::is_incomplete;
@@ -30,6 +31,8 @@ impl Source {
         passphrase: &PassphraseArgs,
         keys: &[UnlockKey],
     ) -> anyhow::Result<Source> {
+        reject_archive(path)?;
+
         // The swarm directory of a paired Engine holds a copy of the manager's newest backup. A
         // backup must not lead to another, because that is not the one that was verified.
         let mirror = mirror::find(path)?.filter(|_| !is_backup(path));

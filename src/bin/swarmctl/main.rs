@@ -35,11 +35,13 @@ mod volume;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use context::Context;
 use swarm_manager::cli::connect::DEFAULT_SOCKET;
+use swarm_manager::cli::layout;
+use swarm_manager::cli::mistakes::{self, Redirect};
 use swarm_manager::cli::output::{self, Format};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::note;
@@ -64,6 +66,31 @@ Exit codes:
   1  failed, or refused by the manager
   2  invalid usage
   3  the managers have no leader: more than half of them must be online";
+
+const REDIRECTS: &[Redirect] = &[
+    (
+        &["restore", "backup restore", "cluster restore"],
+        "to restore a backup, stop swarmd and see `swarm-db restore --help`; to undo a change, see \
+         `swarmctl history restore --help`",
+    ),
+    (
+        &["deploy", "stack deploy", "stack up"],
+        "run `docker stack deploy -c FILE STACK`; `swarmctl plan stack deploy -c FILE STACK` shows \
+         what that would do",
+    ),
+    (
+        &["stack ls", "stack ps", "stack rm", "stack services"],
+        "the docker CLI has that command; see `docker stack --help`",
+    ),
+    (
+        &["init", "cluster init", "join", "cluster join", "node join"],
+        "run `docker swarm init` on the first host, and `docker swarm join` on the others",
+    ),
+    (
+        &["leave", "cluster leave", "node leave"],
+        "run `docker swarm leave` on that host",
+    ),
+];
 
 /// Exit code of a command that needs a leader when there is none.
 const EXIT_NO_LEADER: u8 = 3;
@@ -162,6 +189,7 @@ async fn main() -> ExitCode {
     swarm_manager::spawn::disable_core_dumps();
     #[cfg(feature = "failpoints")]
     crash::arm_failpoints();
+    layout::enable();
     let cli = parse().unwrap_or_else(|error| error.exit());
     match run(cli).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -179,9 +207,11 @@ async fn main() -> ExitCode {
 
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
+    let args = Vec::from_iter(std::env::args_os());
     let matches = command
-        .try_get_matches_from_mut(std::env::args_os())
-        .map_err(suggest_flag)?;
+        .try_get_matches_from_mut(&args)
+        .map_err(suggest_flag)
+        .map_err(|error| mistakes::redirect(error, &Cli::command(), &args, REDIRECTS))?;
     let cli = Cli::from_arg_matches(&matches)?;
 
     let takes_template = matches.subcommand().is_some_and(|(object, matches)| {
@@ -232,11 +262,7 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
     };
 
     error.remove(ContextKind::Usage);
-    error.insert(
-        ContextKind::Suggested,
-        ContextValue::StyledStrs(vec![tip.into()]),
-    );
-    error
+    mistakes::with_tip(error, &tip)
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {

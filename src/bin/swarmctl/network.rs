@@ -19,9 +19,11 @@ use swarm_manager::docker_api::{ApiVersion, NetworkResource};
 #[derive(Subcommand)]
 pub enum Command {
     /// Create a network
-    #[command(after_help = "Examples:
+    #[command(after_help = "\
+Examples:
   swarmctl network create backend
-  swarmctl network create --attachable --subnet 10.50.0.0/20 --opt encrypted data")]
+  swarmctl network create --attachable --subnet 10.50.0.0/20 --opt encrypted \\
+    data")]
     Create(Box<CreateArgs>),
     /// List networks with their used and free addresses
     #[command(alias = "list")]

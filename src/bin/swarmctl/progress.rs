@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use swarm_manager::cli::layout::Stream;
 use swarm_manager::cli::output::sanitize;
 use swarm_manager::note;
 
@@ -21,7 +22,7 @@ impl Progress {
     pub fn new(label: &'static str) -> Progress {
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new(0);
-            if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix} {msg}") {
+            if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix}{msg}") {
                 bar.set_style(style);
             }
             bar.with_prefix(label)
@@ -37,7 +38,12 @@ impl Progress {
         if let Some(bar) = &self.bar {
             bar.set_length(total);
             bar.set_position(done);
-            bar.set_message(sanitize(detail));
+
+            // The detail may be a task's error, so it gets lines of its own.
+            bar.set_message(match detail {
+                "" => String::new(),
+                _ => Stream::Stderr.fit(&format!("\n  {}", sanitize(detail))),
+            });
             return;
         }
 

@@ -2,14 +2,16 @@
 
 use anyhow::bail;
 
-use swarm_manager::cli::output::sanitize_lines;
+use swarm_manager::cli::output::eprint_text;
 
 /// Asks until the answer is yes or no.
 pub fn ask(question: &str) -> anyhow::Result<bool> {
     const ATTEMPTS_MAX: usize = 3;
     for _ in 0..ATTEMPTS_MAX {
-        eprint!("{} [y/n] ", sanitize_lines(question));
+        eprint_text(&format!("{question} [y/n]"));
+        eprint!(" ");
         let Some(answer) = std::io::stdin().lines().next() else {
+            eprintln!();
             break;
         };
         match answer?.trim().to_lowercase().as_str() {

@@ -8,7 +8,7 @@ use crate::key_value;
 use swarm_manager::api::template::render;
 use swarm_manager::api::types::PortConfig;
 use swarm_manager::cli::output::{
-    Row, message_json, print_json, print_line, print_rows, print_text, print_verbatim, sanitize,
+    Row, custom_table, message_json, print_data, print_json, print_rows, print_verbatim, sanitize,
     table,
 };
 use swarm_manager::docker_api::ToJson;
@@ -77,9 +77,9 @@ impl ListArgs {
 
         if self.quiet {
             let ids: String = rows.iter().flat_map(|row| [row.id(), "\n"]).collect();
-            print_text(&ids)
+            print_data(&ids)
         } else if let Some(template) = &context.template {
-            print_text(&render_rows(template, &rows)?)
+            print_data(&render_rows(template, &rows)?)
         } else {
             print_rows(context.format, &rows)
         }
@@ -138,7 +138,7 @@ fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String>
     let cells = text
         .lines()
         .map(|line| line.split('\t').map(String::from).collect());
-    Ok(table(&header.split('\t').collect::<Vec<_>>(), cells))
+    Ok(custom_table(&header.split('\t').collect::<Vec<_>>(), cells))
 }
 
 #[derive(clap::Args)]
@@ -177,7 +177,7 @@ impl InspectArgs {
         for document in documents {
             match template.or(context.template.as_ref()) {
                 Some(template) => print_verbatim(&(render(template, document)? + "\n"))?,
-                None if self.pretty => print_line(serde_saphyr::to_string(document)?)?,
+                None if self.pretty => print_data(&(serde_saphyr::to_string(document)? + "\n"))?,
                 None if self.raw => print_json(document)?,
                 None => return print_json(&documents),
             }

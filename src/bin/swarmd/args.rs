@@ -19,8 +19,10 @@ const EXAMPLES: &str = "\
 Examples:
   swarmd dev
       Start a temporary one-node cluster
-  swarmd --wait-for-init --listen-docker-api /run/docker.sock --pair-engine /run/docker-engine.sock
-      Pair with this host's Docker Engine and wait for `docker swarm init` or `join`
+  swarmd --wait-for-init --listen-docker-api /run/docker.sock \\
+    --pair-engine /run/docker-engine.sock
+      Pair with this host's Docker Engine and wait for `docker swarm init` or
+      `join`
   swarmd --state-dir /var/lib/swarmd --advertise-addr 10.0.0.5
       Create a cluster, or restart its first manager
   swarmd --join-addr 10.0.0.5 --join-token SWMTKN-1-...
@@ -78,9 +80,12 @@ pub enum Command {
         log_level: LogLevel,
     },
     /// Leave the cluster, erasing this node's state
-    #[command(
-        after_help = "Example:\n  swarmd leave --state-dir /var/lib/swarmd\n\nRun this while swarmd is running. The node stays listed as down until `swarmctl node rm`."
-    )]
+    #[command(after_help = "\
+Example:
+  swarmd leave --state-dir /var/lib/swarmd
+
+Run this while swarmd is running. The node stays listed as down until
+`swarmctl node rm`.")]
     Leave {
         #[command(flatten)]
         config: ConfigFlag,
@@ -93,9 +98,10 @@ pub enum Command {
         force: bool,
     },
     /// Serve the Docker socket, so that commands like `docker ps` work while the manager is down
-    #[command(
-        after_help = "Example:\n  swarmd proxy --listen /run/docker.sock --engine /run/docker-engine.sock --manager /run/swarmd-docker.sock"
-    )]
+    #[command(after_help = "\
+Example:
+  swarmd proxy --listen /run/docker.sock --engine /run/docker-engine.sock \\
+    --manager /run/swarmd-docker.sock")]
     Proxy {
         /// Socket to serve, which systemd may pass in
         #[arg(long, value_name = "PATH")]

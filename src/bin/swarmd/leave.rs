@@ -8,8 +8,10 @@ use anyhow::{Context as _, bail};
 use swarm_manager::api::admin::LeaveNodeRequest;
 use swarm_manager::api::admin::node_client::NodeClient;
 use swarm_manager::cli::connect;
+use swarm_manager::cli::output::print_line;
 use swarm_manager::node::disposal::{self, Cause};
 use swarm_manager::node::leave::socket_path;
+use swarm_manager::note;
 use swarm_manager::storage::dir::state_dir::StateDir;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,17 +37,17 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
         .map_err(|status| anyhow::anyhow!("{}", status.message()))?
         .into_inner();
 
-    println!(
+    print_line(format!(
         "Node {id} left the cluster. To remove it from the node list, run `swarmctl node rm \
          {id}` on a manager.",
         id = response.node_id
-    );
+    ))?;
     let quarantine = state_dir.join("quarantine");
     if quarantine.exists() {
-        println!(
+        print_line(format!(
             "Cluster state that may be the last copy is kept in {}.",
             quarantine.display()
-        );
+        ))?;
     }
     Ok(())
 }
@@ -53,7 +55,7 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
 async fn report_progress() -> ! {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        eprintln!(
+        note!(
             "Waiting for the node to leave: a manager is first demoted (see `swarmctl cluster \
              status`)."
         );
@@ -72,6 +74,6 @@ fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
         Some(path) => format!("The node's state was moved to {}", path.display()),
         None => "Erased the node's state".to_owned(),
     };
-    println!("{outcome}.");
+    print_line(format!("{outcome}."))?;
     Ok(())
 }

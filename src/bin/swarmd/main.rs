@@ -27,14 +27,17 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use args::{Cli, Command, KeyFlags, LogLevel};
-use swarm_manager::cli::output::{error_chain, print_completion};
+use swarm_manager::cli::layout;
+use swarm_manager::cli::mistakes::{self, Redirect};
+use swarm_manager::cli::output::{error_chain, print_completion, print_line};
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::daemon::{Daemon, DaemonConfig, run_proxy};
-use swarm_manager::node::{NodeConfig, NodeError, offline};
+use swarm_manager::node::{NodeConfig, NodeError, PreflightError, offline};
+use swarm_manager::note;
 use swarm_manager::plan;
 use swarm_manager::raft::RecoveryRequest;
 use swarm_manager::spawn::raise_open_files_limit;
-use swarm_manager::storage::dir::state_dir::StateDir;
+use swarm_manager::storage::dir::state_dir::{StateDir, StateDirError};
 use swarm_manager::storage::external::helper;
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
@@ -46,6 +49,26 @@ const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To
      tokens` or `swarmctl token create` on a manager.";
 const PORT_HINT: &str = "If Docker manages a swarm on this host, take it over with `swarmctl migrate`. \
      Otherwise choose another address with --listen-addr.";
+const REDIRECTS: &[Redirect] = &[
+    (
+        &["init", "join"],
+        "with the package, run `docker swarm init` on the first host, and `docker swarm join` on \
+         the others; to try it out, run `swarmd dev`",
+    ),
+    (
+        &["status", "doctor"],
+        "run `swarmctl cluster status` or `swarmctl doctor`; for the process, run `systemctl status \
+         swarmd`",
+    ),
+    (
+        &["start", "stop", "restart", "reload"],
+        "systemd runs swarmd, as with `systemctl restart swarmd`",
+    ),
+    (
+        &["backup", "restore"],
+        "run `swarmctl backup create`, or see `swarm-db restore --help`",
+    ),
+];
 
 fn main() -> ExitCode {
     swarm_manager::spawn::disable_core_dumps();
@@ -55,19 +78,23 @@ fn main() -> ExitCode {
     #[cfg(feature = "failpoints")]
     crash::arm_failpoints();
 
-    let cli = match config_file::extend_args(std::env::args_os().collect()) {
-        Ok(args) => Cli::parse_from(args),
+    layout::enable();
+    let args = match config_file::extend_args(std::env::args_os().collect()) {
+        Ok(args) => args,
         Err(error) => return usage_error(error),
     };
+    let cli = Cli::try_parse_from(&args)
+        .map_err(|error| mistakes::redirect(error, &Cli::command(), &args, REDIRECTS))
+        .unwrap_or_else(|error| error.exit());
 
     dispatch(cli).unwrap_or_else(|error| {
-        eprintln!("Error: {}", error_chain(&error));
+        note!("Error: {}", error_chain(&error));
         if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
-            eprintln!("{TOKEN_HINT}");
+            note!("{TOKEN_HINT}");
             return ExitCode::from(EXIT_USAGE);
         }
         if let Some(NodeError::Listen(_)) = error.downcast_ref() {
-            eprintln!("{PORT_HINT}");
+            note!("{PORT_HINT}");
         }
         if matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_copy()) {
             return ExitCode::from(EXIT_USAGE);
@@ -78,7 +105,7 @@ fn main() -> ExitCode {
 
 /// Prints an error that a restart would not resolve, and returns its exit code.
 fn usage_error(error: anyhow::Error) -> ExitCode {
-    eprintln!("Error: {}", error_chain(&error));
+    note!("Error: {}", error_chain(&error));
     ExitCode::from(EXIT_USAGE)
 }
 
@@ -128,8 +155,13 @@ fn start_node(cli: Cli) -> anyhow::Result<ExitCode> {
     helper::enable();
 
     if cli.node.dry_run {
-        let dir = StateDir::open_shared(&cli.node.state_dir)?;
-        print!("{}", offline::preview(&dir, &cli.keys.read()?)?);
+        let dir = StateDir::open_shared(&cli.node.state_dir)
+            .map_err(|error| advise_recover(error.into(), "swarmctl cluster recover --dry-run"))?;
+        print_line(
+            offline::preview(&dir, &cli.keys.read()?)?
+                .to_string()
+                .trim_end(),
+        )?;
         return Ok(ExitCode::SUCCESS);
     }
 
@@ -195,7 +227,12 @@ async fn run_node(
     request: Option<RecoveryRequest>,
     keys: KeyFlags,
 ) -> anyhow::Result<ExitCode> {
-    let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
+    let daemon = match Daemon::new(config, daemon, shutdown_on_signal()?) {
+        Err(error) if request.is_some() => {
+            return Err(advise_recover(error, "swarmctl cluster recover"));
+        }
+        result => result?,
+    };
     let status = daemon.status();
 
     // The daemon is polled first, so that its sockets are bound before systemd is told it is ready.
@@ -214,6 +251,22 @@ async fn run_node(
     }
 }
 
+/// Rewords the error of a `--force-new-cluster` beside a running manager, which can do the same by
+/// `command` without being stopped.
+fn advise_recover(error: anyhow::Error, command: &str) -> anyhow::Error {
+    let cause = match error.downcast_ref() {
+        Some(PreflightError::StateDir(cause)) => Some(cause),
+        _ => error.downcast_ref(),
+    };
+    let Some(StateDirError::InUse { path, lock_holder }) = cause else {
+        return error;
+    };
+    anyhow::anyhow!(
+        "cannot force a new cluster: the state directory {path} is in use by {lock_holder}; if that \
+         is swarmd, run `{command}` instead"
+    )
+}
+
 /// Returns a token that SIGINT or SIGTERM cancels. A further SIGINT exits immediately.
 fn shutdown_on_signal() -> anyhow::Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -228,7 +281,7 @@ fn shutdown_on_signal() -> anyhow::Result<CancellationToken> {
         }
         shutdown.cancel();
         if interrupt.recv().await.is_some() {
-            eprintln!("Error: interrupted while stopping");
+            note!("Error: interrupted while stopping");
             std::process::exit(1);
         }
     });

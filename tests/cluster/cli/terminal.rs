@@ -1,9 +1,17 @@
-//! The output of `swarmctl` on a terminal.
+//! The output of the programs on a terminal of 80 columns.
 
+use std::error::Error;
+use std::path::Path;
+
+use regex::Regex;
+
+use crate::api::monitoring;
 use crate::harness::members::start_joiner;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::terminal::run_on_terminal;
-use crate::harness::{TIMEOUT, assert_contains, bounded_command, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, bounded_command, repository_path, wait_for};
+
+const COLUMNS: usize = 80;
 
 /// Waits until `swarmctl` prints each of `expected` on a terminal, and returns that output.
 fn wait_screen(node: &Swarmd, line: &str, variables: &[(&str, &str)], expected: &[&str]) -> String {
@@ -48,5 +56,123 @@ fn findings_have_our_colours_and_no_other_escapes() {
         let plain = wait_screen(&node, line, &[("NO_COLOR", "1")], &["CRITICAL", QUOTED]);
         assert_contains(&format!("\n{plain}"), "\nCRITICAL ");
         assert!(!plain.contains(['\x1b', '\u{9b}']), "{plain:?}");
+    }
+}
+
+/// The terminal of an operator on the manager `host1`, whose workers are `host2` and `host3`.
+struct Operator {
+    manager: Swarmd,
+    _workers: [Swarmd; 2],
+}
+
+impl Operator {
+    fn new() -> Operator {
+        let manager = monitoring::start(&["--hostname=host1"]);
+        let workers = ["--hostname=host2", "--hostname=host3"]
+            .map(|name| start_joiner(&manager, "worker", &["--executor=sim", name]));
+        Operator {
+            manager,
+            _workers: workers,
+        }
+    }
+}
+
+/// Runs a line in a shell, and returns the screen. Fails if the terminal would have to break a line.
+impl goldenscript::Runner for Operator {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
+        let programs = Path::new(env!("CARGO_BIN_EXE_swarmctl")).with_file_name("");
+        let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
+        let mut shell = bounded_command("sh");
+        shell.args(["-c", &command.name]).env("PATH", path);
+        shell.env("SWARM_SOCKET", self.manager.socket());
+        shell.current_dir(self.manager.dir.path());
+        let output = run_on_terminal(shell, &[("SWARMD_CONFIG", "/dev/null")]);
+
+        let drawn = Regex::new(r"\x1b\[[0-9;]*[A-Za-z]")?.replace_all(&output, "");
+        for line in drawn.split(['\n', '\r']).map(str::trim_end) {
+            let is_one_word = !line.trim_start().contains(' ');
+            assert!(line.chars().count() <= COLUMNS || is_one_word, "{drawn}");
+        }
+        Ok(without_variations(&output))
+    }
+}
+
+/// Hides what differs between runs, and what a spinner has erased. An ID keeps its length.
+fn without_variations(screen: &str) -> String {
+    let version = regex::escape(env!("CARGO_PKG_VERSION"));
+    let replacements = [
+        (r".*\x1b\[2K", ""),
+        (r"\x1b", "␛"),
+        (r"\b[0-9a-z]{25}\b", "xxxxxxxxxxxxxxxxxxxxxxxxx"),
+        (r"(?m)^[0-9a-z]{12}  ", "xxxxxxxxxxxx  "),
+        (r"127\.0\.0\.1:\d{5}", "127.0.0.1:xxxxx"),
+        (r"\d+ (second|minute)s? ago", "a while ago"),
+        (r"(?m)^(Epoch|Raft \w+|Uptime|Objects):( +).*", "$1:$2…"),
+        (r"(?m)(Leader +)\d+$", "${1}0"),
+        (&version, "x.xx.x"),
+    ];
+    let mut screen = screen.to_owned();
+    for (pattern, replacement) in replacements {
+        let pattern = Regex::new(pattern).unwrap();
+        screen = pattern.replace_all(&screen, replacement).into_owned();
+    }
+    screen
+}
+
+#[test]
+fn screens_match_golden_scripts() {
+    crate::golden::for_each_script("tests/data/screens", |path| {
+        goldenscript::run(&mut Operator::new(), path)
+    });
+}
+
+/// clap would break a longer line without a backslash, also within an example.
+#[test]
+fn notes_of_the_help_fit_the_terminal() {
+    for program in ["swarmctl", "swarmd", "swarm-db"] {
+        let path = repository_path(&format!("docs/reference/{program}.md"));
+        let page = std::fs::read_to_string(path).unwrap();
+        let blocks = Vec::from_iter(page.split("```").skip(1).step_by(2));
+        assert!(blocks.iter().any(|block| block.contains("Examples:")));
+
+        for line in blocks.into_iter().flat_map(str::lines) {
+            let fits = line.chars().count() <= COLUMNS;
+            assert!(fits || line.starts_with("Usage:"), "{program}: {line}");
+        }
+    }
+}
+
+#[test]
+fn man_pages_do_not_depend_on_the_terminal() {
+    let [on_terminal, on_pipe] = [true, false].map(|is_terminal| {
+        let directory = tempfile::tempdir().unwrap();
+        let mut command = bounded_command(env!("CARGO_BIN_EXE_swarmctl"));
+        command.arg("man-pages").arg(directory.path());
+        if is_terminal {
+            run_on_terminal(command, &[]);
+        } else {
+            command.env("COLUMNS", "40").output().unwrap();
+        }
+        std::fs::read_to_string(directory.path().join("swarmctl-service-create.1")).unwrap()
+    });
+    assert_eq!(on_terminal, on_pipe);
+}
+
+#[test]
+fn forced_recovery_beside_a_running_manager_names_the_command_for_that() {
+    let node = Swarmd::start(&[]);
+    for (flag, expected) in [
+        (None, "run `swarmctl cluster recover` instead"),
+        (Some("--dry-run"), "`swarmctl cluster recover --dry-run`"),
+    ] {
+        let mut second = node.command();
+        let output = second.arg("--force-new-cluster").args(flag).output();
+        assert_contains(&crate::harness::failure_stderr(&output.unwrap()), expected);
     }
 }

@@ -265,6 +265,7 @@ async fn state_directory_of_0_5_0_stays_paused() {
     assert_contains(&report, "l5zdqzulw1dz536kdrc3mi0rl  running");
     assert_contains(&report, "\ngone ");
     assert_contains(&report, "The cluster is paused");
+    assert_contains(&report, "Before you resume it");
     let refusal = crate::api::plans::refusal(&node).await;
     assert_contains(refusal.message(), "the cluster is paused");
 }

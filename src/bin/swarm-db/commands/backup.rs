@@ -9,6 +9,7 @@ use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
 use swarm_manager::node::offline::node_files;
+use swarm_manager::note;
 use swarm_manager::services::backups::{OfflineBackupOptions, back_up_stopped, require_mounted};
 use swarm_manager::storage::dir::remedy::shell_word;
 use swarm_manager::storage::dir::state_dir::StateDir;
@@ -52,9 +53,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let result = ByteProgress::track(|observer| back_up_stopped(&dir, &ring, &options, observer))?;
 
     if result.replayed_entries > 0 {
-        eprintln!(
+        note!(
             "applied {} log entries to the backup, {} of them not known to be committed",
-            result.replayed_entries, result.uncertain_entries
+            result.replayed_entries,
+            result.uncertain_entries
         );
     }
     let _ = writeln!(io::stdout(), "{}", result.written.path.display());
@@ -62,7 +64,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     // A backup with a damaged certificate or setting is kept, because its data can be salvaged.
     node_files::check(&result.written, Some(&key)).inspect_err(|_| {
         let dir = shell_word(&args.dir.to_string_lossy());
-        eprintln!("The node's own file is damaged too; `swarm-db verify {dir}` names the remedy.");
+        note!("The node's own file is damaged too; `swarm-db verify {dir}` names the remedy.");
     })?;
     Ok(Outcome::Success)
 }

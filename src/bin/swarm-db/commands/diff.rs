@@ -30,9 +30,10 @@ Examples:
   swarm-db diff A B --format json
   swarm-db diff A B --unlock-key-file a.key --second-unlock-key-file b.key
 
-Compares objects only, not the raft logs. Changed secrets are listed with their values hidden.
-Exit status: 0 if both hold the same objects, 3 if they differ, 2 if an object cannot be read, 1 if
-a directory cannot be opened.";
+Compares objects only, not the raft logs. Changed secrets are listed with their
+values hidden.
+Exit status: 0 if both hold the same objects, 3 if they differ, 2 if an object
+cannot be read, 1 if a directory cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]

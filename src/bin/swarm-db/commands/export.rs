@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::Outcome;
 use crate::directory::ReadArgs;
 use crate::print;
+use swarm_manager::note;
 use swarm_manager::storage::dir::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;
 
@@ -49,7 +50,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     validate_output_path(&args.read.dir, &args.file)?;
     let inspection = args.read.open()?;
     inspection.warn_if_outdated();
-    eprintln!("{PLAINTEXT_WARNING}");
+    note!("{PLAINTEXT_WARNING}");
 
     let path = &args.file;
     let context = || format!("cannot write {}", path.display());

@@ -51,6 +51,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         })
     })?;
 
-    print::result(read.format, &json, |out| out.write_all(text.as_bytes()))?;
+    // The lines of a diff must stay whole.
+    match read.format {
+        print::Format::Table => print::to_stdout(|out| Ok(out.write_all(text.as_bytes())?))?,
+        format => print::document(format, &json)?,
+    }
     Ok(Outcome::Success)
 }

@@ -28,11 +28,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
-  swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover --dry-run
+  swarm-db import-docker /var/lib/docker/swarm /var/lib/swarmd --takeover \\
+    --dry-run
   swarm-db import-docker /var/lib/docker/swarm.old /var/lib/swarmd --in-place
 
-swarmd takes the Engine's node ID and address, so the Engine must never use SOURCE again. SOURCE is
-not changed. To migrate a healthy swarm without restarting containers, use `swarmctl migrate`.
+swarmd takes the Engine's node ID and address, so the Engine must never use
+SOURCE again. SOURCE is not changed. To migrate a healthy swarm without
+restarting containers, use `swarmctl migrate`.
 Exit status: 0 on success, 2 if SOURCE is corrupt, 1 on any other error.";
 
 #[derive(clap::Args)]

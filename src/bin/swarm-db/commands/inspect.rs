@@ -72,7 +72,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let origin = Origin::read(&inspection, &report, &hostnames);
     print::to_stdout(|out| match args.read.format {
         Format::Table => {
-            print_summary(out, &inspection, &origin, &report)?;
+            print::paragraphs(out, |out| print_summary(out, &inspection, &origin, &report))?;
             print_tables(out, &inspection, &report, &hostnames, args.limit)
         }
         format => print_document(out, format, &inspection, &origin, &report, args.limit),

@@ -10,6 +10,7 @@ use crate::print::{self, List};
 use crate::records;
 use crate::redact::object_json;
 use swarm_manager::cells;
+use swarm_manager::note;
 use swarm_manager::storage::inspect::{EntryLine, MemberChange};
 
 const COLUMNS: [&str; 7] = [
@@ -30,8 +31,10 @@ Examples:
   swarm-db log /var/lib/swarmd --from 1200 --to 1300
   swarm-db log /var/lib/swarmd --from 1234 --limit 1 --objects --format yaml
 
-The commit index is persisted lazily, so entries marked unknown may be committed.
-Exit status: 0 on success, 2 if an entry cannot be read, 1 if the log cannot be opened.";
+The commit index is persisted lazily, so entries marked unknown may be
+committed.
+Exit status: 0 on success, 2 if an entry cannot be read, 1 if the log cannot be
+opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -72,7 +75,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         .entry_range()
         .context("cannot read the raft log")?;
     if args.from > 0 && args.from < *range.start() {
-        eprintln!(
+        note!(
             "the log starts at index {}; earlier entries have been compacted",
             range.start()
         );
@@ -95,7 +98,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
 
     // raft-engine silently truncates a log at corruption, so check for that separately.
     if let Some(corruption) = inspection.log_corruption()? {
-        eprintln!("later entries are missing: {corruption}");
+        note!("later entries are missing: {corruption}");
         all_readable = false;
     }
     Ok(Outcome::from_intact(all_readable))

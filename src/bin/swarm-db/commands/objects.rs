@@ -15,6 +15,7 @@ use crate::resolve::{self, Matches, is_task_named};
 use swarm_manager::api::ids::has_id_prefix;
 use swarm_manager::api::types::Task;
 use swarm_manager::cells;
+use swarm_manager::note;
 use swarm_manager::storage::inspect::{
     Index, Inspection, ObjectLine, Visitor, check_lookup, index_by_name, line,
 };
@@ -118,12 +119,14 @@ Examples:
   swarm-db ls /var/lib/swarmd service --prefix web
   swarm-db ls /var/lib/swarmd task --index nodeid --value host2
   swarm-db ls /var/lib/swarmd task --index slot --value shop_web.3
-  swarm-db ls /var/lib/swarmd task --index taskstate --value FAILED --format json
+  swarm-db ls /var/lib/swarmd task --index taskstate --value FAILED \\
+    --format json
   swarm-db ls /var/lib/swarmd service --index custom --value team=shop
   swarm-db ls /var/lib/swarmd history --prefix service/web@
   swarm-db ls /var/lib/swarmd local-volume
 
-Exit status: 0 if every selected row could be read, 2 if not, 1 if the directory cannot be opened.";
+Exit status: 0 if every selected row could be read, 2 if not, 1 if the directory
+cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = LIST_EXAMPLES)]
@@ -304,7 +307,7 @@ pub fn list(args: &ListArgs) -> anyhow::Result<Outcome> {
                 }
                 Err(error) => {
                     unreadable += 1;
-                    eprintln!("unreadable: {error}");
+                    note!("unreadable: {error}");
                 }
             }
             continue_if(print_result.is_ok())

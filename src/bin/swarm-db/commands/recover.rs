@@ -19,8 +19,9 @@ use swarm_manager::storage::dir::state_dir::is_backup;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-The data is moved to the quarantine directory. The next start joins and receives the cluster's data,
-which needs a quorum of the other managers. `swarm-db salvage` brings the old data back.")]
+The data is moved to the quarantine directory. The next start joins and receives
+the cluster's data, which needs a quorum of the other managers.
+`swarm-db salvage` brings the old data back.")]
 pub struct RejoinArgs {
     /// State directory of a stopped manager
     dir: PathBuf,
@@ -31,12 +32,14 @@ pub struct RejoinArgs {
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-Use this only if no other manager is left. The result starts like a restored backup, and the
-original is kept in the quarantine directory. A node that has given up its data is rebuilt from its
-newest quarantined copy. If a backup is newer than that copy, nothing changes unless DIR is the copy.
+Use this only if no other manager is left. The result starts like a restored
+backup, and the original is kept in the quarantine directory. A node that has
+given up its data is rebuilt from its newest quarantined copy. If a backup is
+newer than that copy, nothing changes unless DIR is the copy.
 
-A damaged backup is never changed. Its readable parts become a new backup in $TMPDIR, which needs
-four times its size. An encrypted backup needs its passphrase in $SWARM_BACKUP_PASSPHRASE.")]
+A damaged backup is never changed. Its readable parts become a new backup in
+$TMPDIR, which needs four times its size. An encrypted backup needs its
+passphrase in $SWARM_BACKUP_PASSPHRASE.")]
 pub struct SalvageArgs {
     /// State directory of a stopped node, or a damaged backup
     dir: PathBuf,

@@ -15,9 +15,10 @@ use swarm_manager::node::daemon::engine_data_root;
 Example:
   swarm-db renew-certs /var/lib/swarmd
 
-Use this if a manager's certificate has expired, is missing or was issued with a wrong clock.
-Check the clock, run the command on every manager, then start them as usual. The root CA key is
-read from the manager's state; if it is encrypted, set SWARM_ROOT_CA_PASSPHRASE as for swarmd.")]
+Use this if a manager's certificate has expired, is missing or was issued with a
+wrong clock. Check the clock, run the command on every manager, then start them
+as usual. The root CA key is read from the manager's state; if it is encrypted,
+set SWARM_ROOT_CA_PASSPHRASE as for swarmd.")]
 pub struct Args {
     /// State directory of a stopped manager
     dir: PathBuf,

@@ -1,11 +1,11 @@
 //! `swarm-db restore`: creates a state directory from a backup.
 
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::Outcome;
 use crate::restore_source::Source;
+use swarm_manager::cli::output::print_text;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::source;
@@ -13,18 +13,21 @@ use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::NodeKey;
 use swarm_manager::node::daemon::{Adopted, adopt_address, start_remedy};
 use swarm_manager::node::offline::node_files;
+use swarm_manager::note;
 use swarm_manager::storage::backup::{self, Backup};
 use swarm_manager::storage::dir::remedy::{Remedy, shell_word};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
 Example:
-  swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 /var/lib/swarmd
+  swarm-db restore /var/backups/swarmd/backup-abc-20260101T020000-000 \\
+    /var/lib/swarmd
   swarmd --state-dir /var/lib/swarmd --force-new-cluster
 
-The result is a single-manager cluster with the backup's objects, keys and tokens. Workers
-reconnect at the address they know; other managers must rejoin. The cluster starts paused, and
-waits for `swarmctl cluster resume` if the nodes' containers differ from the backup.")]
+The result is a single-manager cluster with the backup's objects, keys and
+tokens. Workers reconnect at the address they know; other managers must rejoin.
+The cluster starts paused, and waits for `swarmctl cluster resume` if the nodes'
+containers differ from the backup.")]
 pub struct Args {
     /// A backup, a copy of a state directory, or a paired host's /var/lib/docker/swarm
     backup: PathBuf,
@@ -47,7 +50,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     let ring = key.ring()?;
 
     match node_files::check(&backup, Some(&key)) {
-        Err(error) if node_files::lacks_only_certificate(&backup, &error) => eprintln!(
+        Err(error) if node_files::lacks_only_certificate(&backup, &error) => note!(
             "Warning: the backup has no node certificate. Before you start swarmd, run `swarm-db \
              renew-certs {}`.",
             shell_word(&args.dir.to_string_lossy())
@@ -70,10 +73,10 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
         && let Ok(restored) = source::Source::open(&args.dir, &keys, None)
         && let Err(error) = restored.check_kek()
     {
-        eprintln!("Warning: {error:#}.");
+        note!("Warning: {error:#}.");
     }
 
-    let _ = io::stdout().write_all(report(&backup, adopted, &advice, next, &args.dir).as_bytes());
+    let _ = print_text(&report(&backup, adopted, &advice, next, &args.dir));
     Ok(Outcome::Success)
 }
 

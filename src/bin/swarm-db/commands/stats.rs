@@ -8,14 +8,14 @@ use crate::directory::ReadArgs;
 use crate::print;
 use swarm_manager::cells;
 use swarm_manager::cli::output::table;
+use swarm_manager::note;
 use swarm_manager::storage::dir::state_dir::is_backup;
 use swarm_manager::storage::inspect::Stats;
 
 #[derive(clap::Args)]
-#[command(
-    after_help = "Exit status: 0 on success, 1 if the directory cannot be opened, 2 if a row \
-                  cannot be read."
-)]
+#[command(after_help = "\
+Exit status: 0 on success, 1 if the directory cannot be opened, 2 if a row
+cannot be read.")]
 pub struct Args {
     #[command(flatten)]
     read: ReadArgs,
@@ -26,7 +26,7 @@ pub fn run(args: &Args) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&args.read.dir)?;
     let inspection = args.read.open()?;
     if let Err(error) = inspection.check_database_open() {
-        eprintln!("cannot read the database: {error}");
+        note!("cannot read the database: {error}");
     }
 
     let stats = inspection.stats()?;

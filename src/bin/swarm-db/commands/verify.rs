@@ -25,10 +25,10 @@ Examples:
   swarm-db verify /var/lib/swarmd
   swarm-db verify /var/lib/swarmd --index --format json
 
-Reads every file in full and shows progress on a terminal. A backup passes only if
-`swarm-db restore` would accept it.
-Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened, or if a KEK is
-set and does not open the root CA key.";
+Reads every file in full and shows progress on a terminal. A backup passes only
+if `swarm-db restore` would accept it.
+Exit status: 0 if intact, 2 if corrupt, 1 if the directory cannot be opened, or
+if a KEK is set and does not open the root CA key.";
 
 /// The remedy if the raft log and the database make up for each other's corrupt records.
 const ADVICE_NO_DATA_LOST: &str =

@@ -15,12 +15,15 @@ use swarm_manager::api::admin::{
 };
 use swarm_manager::api::time;
 use swarm_manager::cells;
-use swarm_manager::cli::output::{Format, print_text, print_text_or_message, sanitize, table};
+use swarm_manager::cli::output::{
+    Format, print_data, print_message, print_text, print_text_or_message, sanitize, table,
+};
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::source::{Source, check_without_key};
 use swarm_manager::cli::units::age;
 use swarm_manager::cli::verdict;
+use swarm_manager::note;
 use swarm_manager::raft::QuorumStatus;
 use swarm_manager::services::rpc::admin::to_backup_info;
 use swarm_manager::storage::backup::{self, Backup};
@@ -32,9 +35,13 @@ pub enum Command {
     ///
     /// The backup contains the cluster state, the node's identity and the keys that encrypt its
     /// data. It is written on the manager's host.
-    #[command(
-        after_help = "Examples:\n  swarmctl backup create --dir /var/backups/swarmd\n  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass\n\nRestore it with `swarm-db restore`. With autolock, keep the current unlock key: the backup needs it."
-    )]
+    #[command(after_help = "\
+Examples:
+  swarmctl backup create --dir /var/backups/swarmd
+  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass
+
+Restore it with `swarm-db restore`. With autolock, keep the current unlock key:
+the backup needs it.")]
     Create {
         /// Directory of backups (default: the manager's --backup-dir)
         #[arg(long)]
@@ -43,9 +50,13 @@ pub enum Command {
         passphrase: PassphraseArgs,
     },
     /// List backups and the manager's schedule
-    #[command(
-        after_help = "Examples:\n  swarmctl backup ls\n  swarmctl backup ls --dir /mnt/offsite --format json\n\nWith --dir, no manager is contacted. A sealed backup needs its passphrase, a locked one an unlock key, and a complete one neither."
-    )]
+    #[command(after_help = "\
+Examples:
+  swarmctl backup ls
+  swarmctl backup ls --dir /mnt/offsite --format json
+
+With --dir, no manager is contacted. A sealed backup needs its passphrase, a
+locked one an unlock key, and a complete one neither.")]
     Ls {
         /// Directory of backups (default: the manager's --backup-dir)
         #[arg(long)]
@@ -117,7 +128,7 @@ pub async fn create(
         let since = time::now()
             .seconds
             .saturating_sub_unsigned(status.leaderless_seconds);
-        eprintln!(
+        note!(
             "Warning: this manager has had no leader since {}; the backup may lack later writes.",
             time::rfc3339_secs(since)
         );
@@ -136,10 +147,12 @@ pub async fn create(
     };
     progress.finish();
 
-    let text = format!("{}\n", info.path);
-    print_text_or_message(format, &text, &info)?;
+    match format {
+        Format::Table => print_data(&format!("{}\n", info.path))?,
+        Format::Json => print_message(&info)?,
+    }
     if info.locked {
-        eprintln!("Restoring this backup requires the current unlock key. Keep that key.");
+        note!("Restoring this backup requires the current unlock key. Keep that key.");
     }
     Ok(())
 }
@@ -234,7 +247,7 @@ async fn list(context: &mut Context) -> anyhow::Result<()> {
 fn print_list(format: Format, response: &ListBackupsResponse) -> anyhow::Result<()> {
     let mut text = list_text(response, time::now().seconds);
     if let Some(schedule) = &response.schedule {
-        text += &format!("\n{}\n", schedule_text(schedule));
+        text += &format!("\nBackups: {}\n", schedule_text(schedule));
     }
     print_text_or_message(format, &text, response)
 }
@@ -263,6 +276,7 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
 
 /// Runs the checks of `swarm-db verify`, as far as they need no unlock key. Returns the report.
 fn check(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<String> {
+    verdict::reject_archive(path)?;
     let backup = match passphrase.open_sealed(path)? {
         Some(backup) => backup,
         None => Backup::open(path, None)?,

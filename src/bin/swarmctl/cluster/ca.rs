@@ -37,10 +37,12 @@ pub enum Command {
     /// Rotate the root CA and renew all node certificates, without downtime
     ///
     /// The join tokens change when the rotation completes. A rotation in progress is superseded.
-    #[command(after_help = "Examples:
+    #[command(after_help = "\
+Examples:
   swarmctl ca rotate
   swarmctl ca rotate --ca-cert company.crt --ca-key company.key
-  swarmctl ca rotate --ca-cert company.crt --external-ca https://ca.example:8888/api/v1/cfssl/sign
+  swarmctl ca rotate --ca-cert company.crt \\
+    --external-ca https://ca.example:8888/api/v1/cfssl/sign
   swarmctl ca rotate --detach && swarmctl ca wait --timeout 1h")]
     Rotate(RotateArgs),
     /// Wait for the current rotation to complete
@@ -51,9 +53,11 @@ pub enum Command {
     /// Abort the current rotation and keep the existing root CA
     Abort,
     /// Change how node certificates are issued
-    #[command(after_help = "Examples:
+    #[command(after_help = "\
+Examples:
   swarmctl ca set --cert-expiry 720h
-  swarmctl ca set --external-ca https://ca-1.example/sign --external-ca https://ca-2.example/sign")]
+  swarmctl ca set --external-ca https://ca-1.example/sign \\
+    --external-ca https://ca-2.example/sign")]
     Set {
         /// Validity period of new node certificates, such as 2160h
         #[arg(long, value_parser = parse_duration)]
@@ -103,7 +107,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Show { pem: true } => {
             let cluster = resolve::default_cluster(context).await?;
             let root = cluster.root_ca.unwrap_or_default();
-            print_text(&String::from_utf8_lossy(&root.ca_cert))
+            output::print_data(&String::from_utf8_lossy(&root.ca_cert))
         }
         Command::Show { pem: false } => show(context).await,
         Command::Rotate(args) => rotate(context, args).await,

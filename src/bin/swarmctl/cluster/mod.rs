@@ -256,20 +256,11 @@ fn status_summary(status: &StatusResponse) -> String {
     }
     text.push('\n');
 
-    let columns = [
-        "RAFT ID",
-        "NODE",
-        "ADDRESS",
-        "VERSION",
-        "LEADER",
-        "REACHABLE",
-        "MATCH",
-        "LAG",
-    ];
+    let columns = ["ID", "HOSTNAME", "ADDRESS", "VERSION", "STATUS", "LAG"];
     let members = status.members.iter();
     text += &output::table(&columns, members.map(|member| member_cells(status, member)));
     if leader.is_some() && !status.is_leader {
-        text.push_str("\nMatch and lag are known to the leader only.\n");
+        text.push_str("\nThe lag is known to the leader only.\n");
     }
     text
 }
@@ -282,7 +273,7 @@ fn basic_fields(
     let leader_text = match leader {
         _ if status.is_leader => "this node".into(),
         Some(leader) if leader.node_id == status.node_id => "this node, not ready yet".into(),
-        Some(leader) => format!("{} at {}", leader.host_id, leader.addr),
+        Some(leader) => format!("{} at {}", leader.name, leader.addr),
         None => "none".into(),
     };
 
@@ -372,7 +363,7 @@ fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
     let mut nodes_by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for member in status.members.iter().filter(|m| !m.version.is_empty()) {
         let nodes = nodes_by_version.entry(&member.version).or_default();
-        nodes.push(&member.host_id);
+        nodes.push(&member.name);
     }
 
     let versions = nodes_by_version
@@ -400,40 +391,37 @@ fn learner_text(status: &StatusResponse, member: &MemberStatus) -> String {
 
     format!(
         "{} at {} does not vote yet: {progress}",
-        member.host_id, member.addr
+        member.name, member.addr
     )
 }
 
 fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
-    // Only the leader tracks replication progress.
-    let if_leader = |value: u64| {
-        if status.is_leader {
-            value.to_string()
-        } else {
-            "-".to_owned()
-        }
+    let state = match (member.reachable, member.leader) {
+        (true, true) => "Leader",
+        (true, false) => "Reachable",
+        (false, _) if contact::is_awaited(status, member) => "Unknown",
+        (false, _) => "Unreachable",
     };
-    let reachable = if member.reachable {
-        "yes"
-    } else if contact::is_awaited(status, member) {
-        "unknown"
+
+    // Only the leader tracks replication progress.
+    let lag = if status.is_leader {
+        let entries = status.last_index.saturating_sub(member.match_index);
+        entries.to_string()
     } else {
-        "no"
+        "-".to_owned()
     };
 
     cells![
-        format!("{:x}", member.raft_id),
-        member.host_id,
+        format!("{:.12}", member.host_id),
+        member.name,
         member.addr,
         match member.version.as_str() {
             "" if member.engine => "Docker",
             "" => "unknown",
             version => version,
         },
-        if member.leader { "yes" } else { "" },
-        reachable,
-        if_leader(member.match_index),
-        if_leader(status.last_index.saturating_sub(member.match_index)),
+        state,
+        lag,
     ]
 }
 
@@ -477,7 +465,7 @@ async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
         .iter()
         .find(|member| member.node_id == status.node_id)
         .map_or("MANAGER:2377", |member| member.addr.as_str());
-    print_text(&format!(
+    output::print_data(&format!(
         "Worker:   {}\nManager:  {}\n\nA Docker Engine joins as a worker with:\n  docker swarm join --token {} {address}\n",
         tokens.worker, tokens.manager, tokens.worker
     ))
@@ -614,7 +602,8 @@ mod tests {
         let member = |(index, reachable): (usize, &bool)| MemberStatus {
             raft_id: index as u64 + 1,
             node_id: format!("swarmd{}", index + 1),
-            host_id: format!("n{}", index + 1),
+            host_id: format!("engine{}", index + 1),
+            name: format!("n{}", index + 1),
             addr: format!("10.0.0.{}:2377", index + 1),
             leader: leader == Some(index as u64 + 1),
             reachable: *reachable,
@@ -623,7 +612,7 @@ mod tests {
         };
         StatusResponse {
             node_id: "swarmd1".into(),
-            host_id: "n1".into(),
+            host_id: "engine1".into(),
             is_leader: leader == Some(1),
             leader_raft_id: leader.unwrap_or_default(),
             last_index: 92,
@@ -643,8 +632,12 @@ mod tests {
         assert!(!text.contains("swarmd1"), "{text}");
         assert!(text.contains("2 of 3 reachable, 2 needed"), "{text}");
         let line = text.lines().find(|line| line.contains("n1 ")).unwrap();
-        // The match index, then the lag behind the last index, 92.
-        assert!(line.trim_end().ends_with("90     2"), "{line:?}");
+        // The lag is that of the match index, 90, behind the last index, 92.
+        let cells = Vec::from_iter(line.split_whitespace());
+        assert_eq!(
+            cells,
+            ["engine1", "n1", "10.0.0.1:2377", "unknown", "Leader", "2"]
+        );
         let follower = status_text(&status(&[true, true], Some(2)));
         assert!(follower.contains("n2 at 10.0.0.2:2377"), "{follower}");
         assert!(follower.contains("known to the leader only"), "{follower}");

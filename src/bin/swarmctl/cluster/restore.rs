@@ -12,12 +12,13 @@ use swarm_manager::api::PREVIOUS_VERSION;
 use swarm_manager::api::admin::restore_client::RestoreClient;
 use swarm_manager::api::admin::*;
 use swarm_manager::cli::output::{
-    print_line, print_text, print_text_or_message, sanitize, sanitize_lines,
+    eprint_text, print_line, print_text, print_text_or_message, sanitize,
 };
 use swarm_manager::cli::restore::{
     ContainerNames, awaited_volumes, containers, describe, silent_nodes,
 };
 use swarm_manager::docker_api::Upstream;
+use swarm_manager::note;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node is down after 30 s, and one that connects just before that needs 10 s to report.
@@ -28,13 +29,15 @@ const STOPPING_WAIT_MAX: Duration = Duration::from_secs(150);
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(45);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
+const IS_PAUSED: &str = "The cluster is paused: no container starts or stops.\n";
 const ADVICE: &str = "\
-The cluster is paused: no container starts or stops. Before you resume it:
+Before you resume it:
   1. Deploy your current stack files, so that no service returns to an older version.
-  2. Constrain each database that is new or has moved, even a stopped one, to the node with its
-     data. The cluster does not know that node; see `docker ps -a` and `docker volume ls` there.
-Resuming stops the containers that the backup lacks, and keeps their logs and volumes.
+  2. Constrain each database that is new or has moved, even a stopped one, to the node with its \
+data. The cluster does not know that node; see `docker ps -a` and `docker volume ls` there.
 ";
+const EFFECT: &str =
+    "Resuming stops the containers that the backup lacks, and keeps their logs and volumes.\n";
 const STAYS_PAUSED: &str = "The cluster stays paused until you run `swarmctl cluster resume`.";
 
 #[derive(clap::Args)]
@@ -58,15 +61,17 @@ impl Args {
 pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
     let mut report = fetch(context).await?;
     if report.is_preliminary {
-        eprintln!("Waiting for the nodes to report their containers...");
+        note!("Waiting for the nodes to report their containers...");
         report = poll(context, REPORTS_WAIT_MAX, |report| report.is_preliminary).await?;
     }
 
     if report.phase().is_paused() {
-        let text = describe(&report, &local_containers().await) + ADVICE;
+        // With --yes, it is too late for any step that must come first.
+        let advice = if args.yes { "" } else { ADVICE };
+        let text = describe(&report, &local_containers().await) + IS_PAUSED + advice + EFFECT;
         print_text_or_message(context.format, &text, &report)?;
         if !args.confirm("Resume now?")? {
-            eprintln!("{STAYS_PAUSED}");
+            note!("{STAYS_PAUSED}");
             return Ok(());
         }
 
@@ -76,7 +81,7 @@ pub async fn resume(context: &Context, args: &Args) -> anyhow::Result<()> {
             .resume_cluster(ResumeClusterRequest { ignores_old_host })
             .await?;
         if !report.nodes.is_empty() {
-            eprintln!(
+            note!(
                 "Waiting up to two minutes for silent nodes, and for unknown containers to stop..."
             );
         }
@@ -149,13 +154,13 @@ pub async fn accept_volumes(
         }
     }
 
-    eprint!("{}", sanitize_lines(&awaited_volumes(&report)));
+    eprint_text(&awaited_volumes(&report));
     ensure!(
         report.awaited_volumes.is_empty(),
         "cannot accept a volume without data"
     );
     if report.phase().is_paused() {
-        eprintln!("{STAYS_PAUSED}");
+        note!("{STAYS_PAUSED}");
     }
     Ok(())
 }
@@ -212,7 +217,7 @@ pub async fn warn_if_paused(context: &Context) {
         .await
         .is_ok_and(|report| report.phase().is_paused())
     {
-        eprintln!("{STAYS_PAUSED}");
+        note!("{STAYS_PAUSED}");
     }
 }
 

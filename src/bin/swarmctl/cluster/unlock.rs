@@ -23,7 +23,9 @@ use swarm_manager::api::admin::{
 };
 use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Format, print_json, print_text, print_text_or_message};
+use swarm_manager::cli::output::{
+    Format, eprint_text, print_data, print_json, print_text, print_text_or_message,
+};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 
@@ -103,7 +105,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
     }
     match fetch_key(context).await? {
         Some(key) if args.quiet && context.format == Format::Table => {
-            print_text(&Zeroizing::new(format!("{}\n", *key)))
+            print_data(&Zeroizing::new(format!("{}\n", *key)))
         }
         key => print_key(context.format, key),
     }
@@ -150,10 +152,11 @@ pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> anyhow::Resu
     let Some(key) = key else {
         return print_text("Autolock is off: managers start without an unlock key.\n");
     };
-    print_text(&Zeroizing::new(format!(
+    print_data(&Zeroizing::new(format!(
         "Unlock key: {}\n\n\
-         Store it outside the cluster. A restarted manager needs it, through `swarmctl unlock`\n\
-         or --unlock-key-file. A manager that is down now still needs the previous key.\n",
+         Store it outside the cluster. A restarted manager needs it, through\n\
+         `swarmctl unlock` or --unlock-key-file. A manager that is down now still needs\n\
+         the previous key.\n",
         *key
     )))
 }
@@ -167,11 +170,11 @@ pub async fn warn_of_unprotected_backups(context: &mut Context) {
         .and_then(|status| status.backups);
     let paths = backups.unwrap_or_default().unprotected;
     if !paths.is_empty() {
-        eprintln!(
+        eprint_text(&format!(
             "Warning: these backups give away every secret without the unlock key. `swarmctl \
-             doctor` lists those of all managers, with the remedy.\n  {}",
+             doctor` lists those of all managers, with the remedy.\n  {}\n",
             paths.join("\n  ")
-        );
+        ));
     }
 }
 
@@ -189,11 +192,11 @@ pub async fn warn_of_locked_backups(context: &mut Context) {
 
     if !backups.is_empty() {
         let paths = Vec::from_iter(backups.into_iter().map(|backup| backup.path));
-        eprintln!(
+        eprint_text(&format!(
             "Warning: these backups still need the unlock key, so keep it.\n\
-             `swarmctl doctor` lists those of all managers.\n  {}",
+             `swarmctl doctor` lists those of all managers.\n  {}\n",
             paths.join("\n  ")
-        );
+        ));
     }
 }
 

@@ -17,6 +17,7 @@ use swarm_manager::api::image_ref::parse_domain;
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::cli::output::{Row, print_rows, print_text_or_message, sanitize};
 use swarm_manager::docker_api::{LoginCheck, Upstream, check_login};
+use swarm_manager::note;
 use swarm_manager::storage::external::text;
 
 #[derive(Subcommand)]
@@ -24,9 +25,10 @@ pub enum Command {
     /// Store or renew the credentials with which nodes pull images from a registry
     ///
     /// No task restarts. Credentials that the registry rejects are not stored.
-    #[command(
-        after_help = "Example:\n  swarmctl registry login registry.example.com --username ci --password-stdin <token.txt"
-    )]
+    #[command(after_help = "\
+Example:
+  swarmctl registry login registry.example.com --username ci \\
+    --password-stdin <token.txt")]
     Login {
         /// HOST or HOST:PORT, as in the name of an image; docker.io for Docker Hub
         host: String,
@@ -84,7 +86,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<()> {
             let response = client.create_login(request).await?;
             if let LoginCheck::Unknown(error) | LoginCheck::Untrusted(error) = check {
                 let cause = sanitize(&error.message);
-                eprintln!("Warning: the login is stored, but could not be checked: {cause}");
+                note!("Warning: the login is stored, but could not be checked: {cause}");
             }
             response
         }

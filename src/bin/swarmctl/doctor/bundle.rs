@@ -27,6 +27,7 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::cli::connect::control_socket;
 use swarm_manager::cli::explain;
 use swarm_manager::cli::output::message_json;
+use swarm_manager::note;
 use swarm_manager::storage::external::text;
 
 const SECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -62,7 +63,7 @@ pub async fn write(socket: &Path, path: &Path) -> Result<()> {
         .inspect_err(|_| drop(std::fs::remove_file(path)))
         .with_context(failure)?;
 
-    eprintln!(
+    note!(
         "Wrote {}. It names hosts, addresses and services; read it before you share it.",
         path.display()
     );

@@ -100,7 +100,7 @@ pub async fn run(context: &mut Context, args: Args) -> Result<()> {
     };
 
     match format {
-        Format::Table => output::print_text(&text),
+        Format::Table => output::print_data(&text),
         Format::Json => output::print_json(&json),
     }
 }

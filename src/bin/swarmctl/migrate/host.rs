@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use swarm_manager::docker_api::Upstream;
 use swarm_manager::identity::enroll::start::read_subject;
 use swarm_manager::node::daemon::stale_containers;
+use swarm_manager::note;
 use swarm_manager::storage::dir::files;
 use swarm_manager::storage::dir::state_dir::FILE_MODE;
 use tokio::net::TcpStream;
@@ -178,7 +179,7 @@ impl Host {
         {
             let host = self.state().await?;
             if host.is_paired && host.is_engine_manager {
-                eprintln!(
+                note!(
                     "Note: {ip} stays on the loopback interface until this command completes here."
                 );
                 return Ok(());

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Subcommand;
-use swarm_manager::cli::output::{Format, print_json, print_line, print_text, sanitize_lines};
+use swarm_manager::cli::output::{Format, eprint_text, print_json, print_line, print_text};
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::note;
 
@@ -143,7 +143,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     };
 
     for finding in &findings {
-        eprintln!("{}", sanitize_lines(&finding.to_string()));
+        eprint_text(&format!("{finding}\n"));
     }
     ensure_unblocked(&findings, RiskPolicy::new(args.force))?;
     if let Some(step @ Step::StartSwarmd(_)) = steps.first()

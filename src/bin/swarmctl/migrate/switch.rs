@@ -33,8 +33,9 @@ use crate::prompt::ask;
 use crate::resolve::service_name;
 
 pub const HELP: &str = "\
-Run it as root on each manager, one at a time. It shows its plan and asks before it changes anything.
-If it is interrupted, run it again. The subcommands are for hosts without systemd.
+Run it as root on each manager, one at a time. It shows its plan and asks before
+it changes anything. If it is interrupted, run it again. The subcommands are for
+hosts without systemd.
 
 Examples:
   swarmctl migrate

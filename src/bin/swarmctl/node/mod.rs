@@ -77,9 +77,9 @@ pub enum Command {
         force: bool,
     },
     /// List removed nodes, whose certificates are rejected
-    #[command(
-        after_help = "They are listed until their certificates have been expired for a week. `swarmctl node restore` readmits one."
-    )]
+    #[command(after_help = "\
+They are listed until their certificates have been expired for a week.
+`swarmctl node restore` readmits one.")]
     Removed,
     /// Restore a removed node with its certificate, name and labels
     #[command(after_help = "Example:\n  swarmctl node restore 8hv1pmogexqz5lpu3whxqv1kn")]

@@ -25,7 +25,7 @@ use swarm_manager::api::pair;
 use swarm_manager::api::time;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
-use swarm_manager::cli::output::{Format, Row, print_line, print_rows, sanitize, sanitize_lines};
+use swarm_manager::cli::output::{Format, Row, eprint_text, print_line, print_rows, sanitize};
 use swarm_manager::cli::restore::awaited_volumes;
 use swarm_manager::note;
 use swarm_manager::services::model::remedy::{NodeRef, Remedy};
@@ -137,7 +137,7 @@ fn warn_of_homes(node: NodeRef, volumes: BTreeSet<String>) {
         Remedy::ReleaseVolumes { volumes, node },
     ];
     let fix = format_remedies(remedies.iter().map(Remedy::to_string));
-    eprintln!("Warning: {}{fix}", sanitize(&warning));
+    eprint_text(&format!("Warning: {}{fix}\n", sanitize(&warning)));
 }
 
 async fn removed_nodes(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {
@@ -248,7 +248,7 @@ async fn require_data(context: &Context, node: &Node, homes: &[String]) -> anyho
         return Ok(());
     }
     let report = await_check(context, homes).await?;
-    eprint!("{}", sanitize_lines(&awaited_volumes(&report)));
+    eprint_text(&awaited_volumes(&report));
     ensure!(
         report
             .awaited_volumes

@@ -17,7 +17,7 @@ use swarm_manager::api::admin::{DrainNodeRequest, PlanLoss, PlanReport};
 use swarm_manager::api::naming::node_display_name;
 use swarm_manager::api::task::is_down;
 use swarm_manager::cli::output::{
-    Format, message_json_with_defaults, print_json, print_line, print_text, sanitize,
+    Format, eprint_text, message_json_with_defaults, print_json, print_line, print_text, sanitize,
 };
 use swarm_manager::note;
 
@@ -27,8 +27,9 @@ Examples:
   swarmctl plan node drain host2
   swarmctl plan node lose
 
-The exit code is 1 if the action would be refused or fail, or leave a replica without a place.
-For the loss of a node, it is 1 only if a service would stay down or the quorum would be lost.";
+The exit code is 1 if the action would be refused or fail, or leave a replica
+without a place. For the loss of a node, it is 1 only if a service would stay
+down or the quorum would be lost.";
 
 /// The longest time for which a plan delays the question before a drain.
 const DRAIN_PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -121,7 +122,7 @@ pub async fn preview_drain(context: &Context, request: DrainNodeRequest) -> Resu
     };
 
     let report = result?;
-    eprint!("{}{}", text::effects(&report), text::caveats(&report));
+    eprint_text(&(text::effects(&report) + &text::caveats(&report)));
     note!("{}.", text::node_summary(&report));
     Ok(report)
 }

@@ -30,10 +30,12 @@ use wait::{EngineLeads, WaitOptions};
 #[derive(Subcommand)]
 pub enum Command {
     /// Create a service
-    #[command(after_help = "Examples:
+    #[command(after_help = "\
+Examples:
   swarmctl service create --name web --replicas 3 nginx:1.27
   swarmctl service create --name api -e MODE=prod -p 8080:80 registry/api:1.2
-  swarmctl service create --mode replicated-job --replicas 100 --max-concurrent 10 registry/import
+  swarmctl service create --mode replicated-job --replicas 100 \\
+    --max-concurrent 10 registry/import
 
 For --credential-spec and --isolation, use the docker CLI.")]
     Create {
@@ -43,8 +45,10 @@ For --credential-spec and --isolation, use the docker CLI.")]
         spec: Box<CreateFlags>,
     },
     /// Change the given settings of a service, replacing its tasks a few at a time
-    #[command(after_help = "Examples:
-  swarmctl service update --image registry/web:2 --update-failure-action rollback web
+    #[command(after_help = "\
+Examples:
+  swarmctl service update --image registry/web:2 \\
+    --update-failure-action rollback web
   swarmctl service update --env-add LOG=debug --label-rm canary web
 
 For --credential-spec and --isolation, use the docker CLI.")]
