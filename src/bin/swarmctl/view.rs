@@ -9,7 +9,6 @@ use swarm_manager::api::template::render;
 use swarm_manager::api::types::PortConfig;
 use swarm_manager::cli::output::{
     Row, custom_table, message_json, print_data, print_json, print_rows, print_verbatim, sanitize,
-    table,
 };
 use swarm_manager::docker_api::ToJson;
 

@@ -95,12 +95,25 @@ impl goldenscript::Runner for Operator {
         let output = run_on_terminal(shell, &[("SWARMD_CONFIG", "/dev/null")]);
 
         let drawn = Regex::new(r"\x1b\[[0-9;]*[A-Za-z]")?.replace_all(&output, "");
-        for line in drawn.split(['\n', '\r']).map(str::trim_end) {
-            let is_one_word = !line.trim_start().contains(' ');
-            assert!(line.chars().count() <= COLUMNS || is_one_word, "{drawn}");
+        for line in drawn.split(['\n', '\r']) {
+            assert!(fits(line), "{line}");
         }
         Ok(without_variations(&output))
     }
+}
+
+/// Returns false if a terminal would break a line that the program could have broken at a space.
+fn fits(line: &str) -> bool {
+    // A progress bar ends each of its lines by filling it with spaces.
+    if line.starts_with(['█', '░']) {
+        let mut ends = line.chars().skip(COLUMNS - 1).step_by(COLUMNS);
+        return ends.all(|end| end == ' ');
+    }
+
+    // A path may be too long by itself, and follow a label.
+    let words = Vec::from_iter(line.split_whitespace());
+    let is_path = matches!(words[..], [_, path] if path.starts_with('/'));
+    line.trim_end().chars().count() <= COLUMNS || words.len() == 1 || is_path
 }
 
 /// Hides what differs between runs, and what a spinner has erased. An ID keeps its length.
