@@ -145,22 +145,28 @@ impl Tracked {
     /// unless a more severe one exists.
     fn news(&mut self, present: &[&Finding], now: Instant) -> Vec<Finding> {
         let is_same = |a: &Finding, b: &Finding| a.cause == b.cause && a.severity == b.severity;
+        let severity = present.iter().map(|it| it.severity()).max();
+
+        // A more severe cause is remembered until the fall has been sent, since its return is no news.
+        let mut is_outranked = false;
         self.announced.retain_mut(|(announced, last_seen)| {
             if present.iter().any(|it| is_same(it, announced)) {
                 *last_seen = now;
             }
-            now - *last_seen < self.clear_after
+            let has_ended = now - *last_seen >= self.clear_after;
+            let is_more_severe = Some(announced.severity()) > severity;
+            is_outranked |= is_more_severe && !has_ended;
+            is_more_severe || !has_ended
         });
-
-        let announced = self.announced.iter().map(|(finding, _)| finding);
-        let all = announced.clone().chain(present.iter().copied());
-        let highest = all.map(Finding::severity).max();
+        if is_outranked {
+            return Vec::new();
+        }
 
         let mut news: Vec<Finding> = Vec::new();
         for &finding in present {
-            let is_known = announced.clone().any(|it| is_same(it, finding))
+            let is_known = self.announced.iter().any(|(it, _)| is_same(it, finding))
                 || news.iter().any(|it| is_same(it, finding));
-            if Some(finding.severity()) == highest && !is_known {
+            if Some(finding.severity()) == severity && !is_known {
                 news.push(finding.clone());
             }
         }
