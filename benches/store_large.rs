@@ -393,8 +393,16 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         throttle.pause();
         ControlFlow::Continue(())
     };
-    let written = backup::write(&destination, &source, &[], &staging, ring, on_progress)
-        .expect("write a backup");
+    let written = backup::write(
+        &destination,
+        &source,
+        &[],
+        &staging,
+        ring,
+        on_progress,
+        |_, _| Ok(()),
+    )
+    .expect("write a backup");
     std::fs::remove_dir_all(&staging).expect("remove the checkpoint");
     std::fs::remove_dir_all(&directory).expect("remove the backup");
     written.header.bytes

@@ -54,7 +54,7 @@ use crate::storage::dir::safety::{Marker, PendingJoin, PendingPause};
 use crate::storage::dir::{ballast, quarantine};
 use crate::storage::log::{Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::snapshot::Incoming;
-use crate::storage::{RaftStoreOptions, RaftStores, Store};
+use crate::storage::{RaftStoreOptions, RaftStores, Store, StoreError};
 
 /// The probe timeout of an ordinary start. An unresponsive peer delays the start by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -297,11 +297,18 @@ async fn record_recovery(config: &ManagerConfig, store: &Store) {
     };
     let write =
         store.update(|tx| history::record_event(tx, ClusterEvent::ForcedRecovery, Some(actor)));
-    match tokio::time::timeout(LEADER_TIMEOUT, write).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "cannot record the forced recovery"),
-        Err(error) => tracing::warn!(%error, "cannot record the forced recovery"),
+    if let Err(error) = await_write("writing the history", write).await {
+        tracing::warn!(%error, "cannot record the forced recovery");
     }
+}
+
+/// Waits for a write of a member that has just elected itself. `step` names it in the error.
+async fn await_write(
+    step: &'static str,
+    write: impl Future<Output = Result<(), StoreError>>,
+) -> Result<(), ManagerError> {
+    let result = tokio::time::timeout(LEADER_TIMEOUT, write).await;
+    Ok(result.map_err(|error| ManagerError::Ended(step, error.to_string()))??)
 }
 
 /// Turns a refusal to start into the error for the operator, with its remedy if there is one.
@@ -358,14 +365,13 @@ async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), Mana
     await_leadership(member).await?;
     fail::fail_point!("manager::pause");
 
-    let failure = |cause| ManagerError::Ended("pausing the restored cluster", cause);
-    let node = store.view(|view| view.get::<Node>(node_id));
-    let node = node.map_err(|error| failure(error.to_string()))?;
+    let node = store.view(|view| view.get::<Node>(node_id))?;
     let engine_id = node.as_deref().and_then(pair::engine_id);
-    tokio::time::timeout(LEADER_TIMEOUT, begin_restore(store, engine_id))
-        .await
-        .map_err(|error| failure(error.to_string()))?
-        .map_err(|error| failure(error.to_string()))?;
+    await_write(
+        "pausing the restored cluster",
+        begin_restore(store, engine_id),
+    )
+    .await?;
 
     tracing::info!(
         next = "swarmctl cluster resume",
@@ -378,21 +384,13 @@ async fn pause(member: &Handle, store: &Store, node_id: &str) -> Result<(), Mana
 async fn keep_unlock_key(config: &ManagerConfig, store: &Store) -> Result<(), ManagerError> {
     let kek = config.security.key_file().kek();
     let write = store.update(|tx| autolock::keep_key_of_backup(tx, &kek));
-    let result = tokio::time::timeout(LEADER_TIMEOUT, write).await;
-    let step = "storing the unlock key of the backup";
-    Ok(result.map_err(|error| ManagerError::Ended(step, error.to_string()))??)
+    await_write("storing the unlock key of the backup", write).await
 }
 
 /// Leaves the end of the pause to the operator; see [`restore::hold`].
 async fn hold_pause(store: &Store, backup_unix_s: i64) -> Result<(), ManagerError> {
-    let hold = store.update(|tx| restore::hold(tx, backup_unix_s));
-    match tokio::time::timeout(LEADER_TIMEOUT, hold).await {
-        Ok(result) => Ok(result?),
-        Err(error) => Err(ManagerError::Ended(
-            "pausing the restored cluster",
-            error.to_string(),
-        )),
-    }
+    let write = store.update(|tx| restore::hold(tx, backup_unix_s));
+    await_write("pausing the restored cluster", write).await
 }
 
 fn log_ignored_bootstrap_flags(config: &ManagerConfig) {

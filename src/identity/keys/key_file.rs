@@ -92,6 +92,11 @@ impl Kek {
     pub(crate) fn unlock_key(&self) -> Option<UnlockKey> {
         UnlockKey::from_bytes(&self.key)
     }
+
+    /// Returns the fingerprint of the unlock key, if there is one.
+    pub(crate) fn fingerprint(&self) -> Option<String> {
+        Some(self.unlock_key()?.fingerprint())
+    }
 }
 
 impl std::fmt::Debug for Kek {

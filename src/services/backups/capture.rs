@@ -54,7 +54,7 @@ pub(super) fn take(
             Ok(Capture {
                 applied,
                 ring,
-                unlock_key_fingerprint: key.kek.unlock_key().map(|key| key.fingerprint()),
+                unlock_key_fingerprint: key.kek.fingerprint(),
                 small_files: small_files(dir, security, &key, repairs),
             })
         });

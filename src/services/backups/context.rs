@@ -87,8 +87,7 @@ impl Context {
     }
 
     pub(super) fn unlock_key_fingerprint(&self) -> Option<String> {
-        let kek = self.parts.security.key_file().kek();
-        Some(kek.unlock_key()?.fingerprint())
+        self.parts.security.key_file().kek().fingerprint()
     }
 
     /// Returns the digests that a backup would get now. Blocks.

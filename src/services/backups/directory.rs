@@ -368,7 +368,7 @@ impl Directory {
             let outcome = last_round.and_then(|(key, outcome)| (key == kek).then_some(outcome));
             let owner = Owner {
                 node_id: parts.node_id.clone(),
-                fingerprint: kek.unlock_key().map(|key| key.fingerprint()),
+                fingerprint: kek.fingerprint(),
                 has_failed: outcome == Some(Outcome::Failed),
             };
             let mut found = finder.find(&parts.cluster_id, Some(&owner)).await;

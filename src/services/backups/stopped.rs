@@ -126,7 +126,15 @@ fn stage_and_write(
     {
         file.bytes = content.to_vec().into();
     }
-    let written = backup::write(&destination, info, &small_files, &copy, ring, observe)?;
+    let written = backup::write(
+        &destination,
+        info,
+        &small_files,
+        &copy,
+        ring,
+        observe,
+        |_, _| Ok(()),
+    )?;
     Ok(OfflineBackup {
         written,
         replayed_entries,

@@ -489,7 +489,7 @@ impl Writer {
             }
             self.remember(directory, path)
         };
-        Ok(backup::write_and_record(
+        Ok(backup::write(
             &destination,
             &source,
             &capture.small_files,

@@ -56,7 +56,7 @@ pub(crate) use retention::{
     PartialLock, mark_scheduled, prune_for_space, remove_finished, remove_partials,
 };
 pub use write::{Destination, Reserve, SourceInfo, prepare_directory, write};
-pub(crate) use write::{missing_space, read_small_files, write_and_record};
+pub(crate) use write::{missing_space, read_small_files};
 
 /// The default backup directory of a packaged host.
 pub const PACKAGED_BACKUP_DIR: &str = "/var/backups/swarmd";

@@ -132,29 +132,10 @@ fn read_small_file(state_dir: &Path, path: String) -> Result<Option<SmallFile>, 
 /// An error or crash leaves at most a partial directory, which the next attempt removes.
 ///
 /// The checkpoint is modified, so `database` must be a disposable copy.
+///
+/// `record` is called before the rename, with the paths of the verified partial backup and of its
+/// final name. Whatever it stores thus exists whenever the backup does.
 pub fn write(
-    destination: &Destination<'_>,
-    source: &SourceInfo,
-    small_files: &[SmallFile],
-    database: &Path,
-    ring: &DekRing,
-    observe: Observer<'_>,
-) -> Result<Backup, BackupError> {
-    let record = |_: &Path, _: &Path| Ok(());
-    write_and_record(
-        destination,
-        source,
-        small_files,
-        database,
-        ring,
-        observe,
-        record,
-    )
-}
-
-/// Like [`write()`], and calls `record` with the paths of the verified partial backup and of its
-/// final name, before the rename. Whatever `record` stores thus exists whenever the backup does.
-pub(crate) fn write_and_record(
     destination: &Destination<'_>,
     source: &SourceInfo,
     small_files: &[SmallFile],

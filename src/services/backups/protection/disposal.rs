@@ -20,6 +20,7 @@ use crate::api::admin::{FindNewestBackupRequest, NewestBackup};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::runtime::blocking;
+use crate::services::backups::BackupFailure;
 use crate::services::backups::mount::Record;
 use crate::storage::backup::{self, Backup, BackupError, BackupStatus, ListedBackup};
 use crate::storage::dir::files::parent_of;
@@ -58,9 +59,8 @@ pub(crate) async fn delete_earlier(
     for path in paths {
         let node_id = node_id.to_owned();
         let list = move |worker: &Worker| list_scheduled(worker.directory(), &node_id);
-        match workers.run(Job::Backup, &path, list).await {
-            Ok(Ok(listed)) => backups.extend(listed),
-            Ok(Err(error)) => tracing::warn!(%error, "cannot list the backups of a former manager"),
+        match run(&workers, &path, list).await {
+            Ok(listed) => backups.extend(listed),
             Err(error) => tracing::warn!(%error, "cannot list the backups of a former manager"),
         }
     }
@@ -153,11 +153,19 @@ fn is_intact(listed: &ListedBackup) -> bool {
 async fn delete(workers: &Workers, listed: ListedBackup) {
     let path = listed.path.clone();
     let remove = move |worker: &Worker| backup::remove_finished(worker.directory(), vec![listed]);
-    match workers.run(Job::Backup, parent_of(&path), remove).await {
-        Ok(Ok(_)) => tracing::info!(path = %path.display(), "removed backup of a former manager"),
-        Ok(Err(error)) => tracing::warn!(%error, "cannot remove the backup of a former manager"),
+    match run(workers, parent_of(&path), remove).await {
+        Ok(_) => tracing::info!(path = %path.display(), "removed backup of a former manager"),
         Err(error) => tracing::warn!(%error, "cannot remove the backup of a former manager"),
     }
+}
+
+/// Runs `work` in a backup directory, which may hang.
+async fn run<T: Send + 'static>(
+    workers: &Workers,
+    directory: &Path,
+    work: impl FnOnce(&Worker) -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupFailure> {
+    Ok(workers.run(Job::Backup, directory, work).await??)
 }
 
 #[cfg(test)]

@@ -182,7 +182,7 @@ impl Round {
         let content = key.encode(&Kek::new(self.kek.key().unwrap_or_default(), 0))?;
         let new = NewKey {
             content: content.as_bytes(),
-            fingerprint: self.kek.unlock_key().map(|key| key.fingerprint()),
+            fingerprint: self.kek.fingerprint(),
         };
         Ok(lock::replace_key(&backup, &listed.name, new)?)
     }

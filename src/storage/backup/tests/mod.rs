@@ -102,6 +102,7 @@ fn back_up(
         &checkpoint,
         &ring(),
         &mut ignore_progress(),
+        |_, _| Ok(()),
     )
 }
 
@@ -193,6 +194,7 @@ fn checkpoint_that_is_behind_the_store_is_not_backed_up() {
         &checkpoint,
         &ring(),
         &mut ignore_progress(),
+        |_, _| Ok(()),
     )
     .unwrap_err();
     assert!(
@@ -299,6 +301,7 @@ async fn backup_has_unflushed_writes_but_no_log_or_empty_file() {
         &copy,
         &ring(),
         &mut ignore_progress(),
+        |_, _| Ok(()),
     )
     .unwrap();
     mark_scheduled(&backup.path).unwrap();
@@ -633,6 +636,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
             &checkpoint,
             &ring(),
             &mut stop,
+            |_, _| Ok(()),
         );
         assert!(matches!(result, Err(BackupError::Cancelled)));
         assert!(list(temp.path()).unwrap().is_empty());
