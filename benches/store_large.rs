@@ -371,6 +371,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         node_id: "node".into(),
         raft_id: 1,
         epoch: 1,
+        state_dir: dir.to_owned(),
         unlock_key_fingerprint: None,
         digests: Default::default(),
         created_at: jiff::Timestamp::now(),

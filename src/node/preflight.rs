@@ -20,6 +20,7 @@ use crate::identity::{JoinToken, SecurityConfig};
 use crate::manager::ManagerError;
 use crate::services::backups::protection::disposal::{LastBackup, delete_earlier};
 use crate::storage::RaftStoreOptions;
+use crate::storage::backup::Author;
 use crate::storage::dir::quarantine;
 use crate::storage::dir::remedy::Remedy;
 use crate::storage::dir::safety::PendingJoin;
@@ -95,7 +96,8 @@ pub(crate) async fn check_join_flags(
             );
             // After a revert, Docker's managers make no backups, so these may be the last ones.
             let last_backup = if is_by_swarmd {
-                delete_earlier(dir, backup_dir, credentials.node_id()).await
+                let author = Author::new(credentials.node_id(), dir.path(), Some(epoch));
+                delete_earlier(dir, backup_dir, author).await
             } else {
                 None
             };

@@ -35,7 +35,7 @@ use crate::runtime::{Backoff, blocking};
 use crate::services::backups::protection::disposal::delete_earlier;
 use crate::services::rpc::control::DirectReader;
 use crate::services::server::bind_remote;
-use crate::storage::backup::mirror;
+use crate::storage::backup::{Author, mirror};
 use crate::storage::dir::safety::Marker;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::{By, Store};
@@ -435,7 +435,8 @@ impl Supervisor {
     async fn give_up_backups(&self) {
         let directory = self.config.backups.directory.clone();
         let node_id = self.security.current().node_id().to_owned();
-        if let Some(last) = delete_earlier(&self.state_dir, directory, &node_id).await {
+        let author = Author::new(&node_id, self.state_dir.path(), self.security.epoch());
+        if let Some(last) = delete_earlier(&self.state_dir, directory, author).await {
             let managers = self.other_managers();
             last.delete_if_redundant(&self.security, &managers).await;
         }

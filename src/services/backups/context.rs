@@ -13,7 +13,7 @@ use crate::raft::Handle;
 use crate::services::model::history::erasure;
 use crate::services::model::restore;
 use crate::storage::Store;
-use crate::storage::backup::{BackupError, Digests};
+use crate::storage::backup::{Author, BackupError, Digests};
 use crate::storage::external::workers::{Job, WorkerError, Workers};
 
 /// The dependencies that must be released when the manager stops.
@@ -50,6 +50,11 @@ impl Context {
 
     pub(super) fn options(&self) -> &BackupOptions {
         &self.parts.options
+    }
+
+    pub(super) fn author(&self) -> Author {
+        let parts = &self.parts;
+        Author::new(&parts.node_id, parts.state_dir.path(), Some(parts.epoch))
     }
 
     /// Returns whether the schedule waits for the end of a restore.

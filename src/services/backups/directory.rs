@@ -367,7 +367,7 @@ impl Directory {
             let last_round = self.last_round.lock().clone();
             let outcome = last_round.and_then(|(key, outcome)| (key == kek).then_some(outcome));
             let owner = Owner {
-                node_id: parts.node_id.clone(),
+                author: self.context.author(),
                 fingerprint: kek.fingerprint(),
                 has_failed: outcome == Some(Outcome::Failed),
             };

@@ -285,10 +285,10 @@ impl Backups {
         }
 
         let backups = self.list(path).await?;
-        let state = self.state();
+        let (state, author) = (self.state(), self.context.author());
         let newest = backups.iter().rfind(|backup| {
             backup.is_complete()
-                && backup.name.node_id == self.context.parts.node_id
+                && author.has_written(backup)
                 && !state.directory.damaged.contains(&backup.path)
         });
 

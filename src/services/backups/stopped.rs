@@ -65,7 +65,7 @@ pub fn back_up_stopped(
     if let Err(error) = &stores.status {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
-    let info = source_info(&stores, options)?;
+    let info = source_info(dir, &stores, options)?;
 
     backup::prepare_directory(options.directory)?;
     backup::remove_partials(options.directory, &info.node_id)?;
@@ -148,6 +148,7 @@ fn unusable(error: impl ToString) -> BackupFailure {
 
 /// Describes the node and cluster that are backed up.
 fn source_info(
+    dir: &StateDir,
     stores: &ReadOnlyStores,
     options: &OfflineBackupOptions<'_>,
 ) -> Result<SourceInfo, BackupFailure> {
@@ -158,6 +159,7 @@ fn source_info(
         node_id: identity.node_id.clone(),
         raft_id: identity.raft_id,
         epoch: log.epoch().map_err(unusable)?.id,
+        state_dir: dir.path().to_owned(),
         address: identity.address.clone(),
         applied: stores.status.as_ref().map_err(unusable)?.index,
         term: log.hard_state().term,

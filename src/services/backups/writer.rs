@@ -285,13 +285,11 @@ impl Writer {
 
     /// Applies the retention limit after a successful backup. Blocks.
     fn prune(&self, directory: &Path, interval: Duration, newest: &Path) {
-        let node_id = &self.context.parts.node_id;
+        let author = &self.context.author();
         let keep = self.context.options().keep;
         let in_use = self.backups_in_use();
         let damaged = self.directory.status().damaged;
-        match backup::prune(
-            directory, node_id, keep, interval, newest, &in_use, &damaged,
-        ) {
+        match backup::prune(directory, author, keep, interval, newest, &in_use, &damaged) {
             Ok(pruned) => {
                 for path in pruned {
                     tracing::info!(path = %path.display(), "removed old backup");
@@ -461,6 +459,7 @@ impl Writer {
             node_id: parts.node_id.clone(),
             raft_id: live.member.raft_id(),
             epoch: parts.epoch,
+            state_dir: parts.state_dir.path().to_owned(),
             address: parts.address.clone(),
             term: live.member.status().term,
             applied: capture.applied,
@@ -554,11 +553,11 @@ impl Writer {
         self.verify_database()?;
         worker.enter(directory);
 
-        let node_id = &self.context.parts.node_id;
+        let author = &self.context.author();
         let in_use = self.backups_in_use();
         let pruned = backup::prune_for_space(
             directory,
-            node_id,
+            author,
             bytes,
             attempt.passphrase,
             &in_use,

@@ -98,8 +98,8 @@ impl From<Digests> for String {
     }
 }
 
-/// The host and the recovery epoch of a backup. A restored manager keeps its node ID, so only these
-/// tell its backups from those of the original, for example after a drill.
+/// The place and the recovery epoch of a backup's manager. A restored manager keeps its node ID, so
+/// only these tell its backups from those of the original, for example after a drill.
 ///
 /// They are readable without the passphrase, and are not authenticated. They cannot be part of the
 /// [`BackupHeader`], because earlier versions could then not decrypt the backup.
@@ -107,7 +107,16 @@ impl From<Digests> for String {
 pub struct Origin {
     /// The name of the host that wrote the backup. Empty before version 0.6.
     pub host: String,
+    /// The state directory on that host. `None` before version 0.11.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_dir: Option<String>,
     pub epoch: u64,
+}
+
+/// Returns the name of this host, as an [`Origin`] has it.
+pub(super) fn host_name() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
 }
 
 /// A description of a backup's source member, objects and files.
@@ -293,6 +302,7 @@ impl ManifestFile {
         }
         Some(Origin {
             host: String::new(),
+            state_dir: None,
             epoch: self.manifest.as_ref()?.epoch,
         })
     }

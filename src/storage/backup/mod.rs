@@ -48,7 +48,7 @@ pub use manifest::{BackupHeader, Digests, FileEntry, Manifest, Origin};
 pub(crate) use name::BackupName;
 pub use progress::{Observer, Progress, Step};
 pub(crate) use read::list_names;
-pub use read::{Backup, list};
+pub use read::{Author, Backup, list};
 pub(crate) use read::{BackupStatus, ListedBackup, NodeFiles};
 pub use restore::restore;
 pub use retention::prune;

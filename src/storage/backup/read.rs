@@ -12,11 +12,12 @@ use zeroize::Zeroizing;
 use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::read_chunk;
-use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile, Origin};
+use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile, Origin, host_name};
 use super::name::BackupName;
 use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
 use crate::storage::dir::files::if_exists;
+use crate::storage::dir::remedy::PACKAGED_DIR;
 use crate::storage::external::file::ExternalFile;
 
 /// A marker file in each backup that the schedule has made. It is not a field of the header,
@@ -203,6 +204,53 @@ impl ListedBackup {
     }
 }
 
+/// A manager, as the author of backups. It changes and deletes only those that it has written.
+///
+/// A backup's name does not say that, because a restored manager keeps the node ID. It may run
+/// beside the original, as in a drill, and be given the same directory. But a restore starts a new
+/// epoch, and two managers cannot have the same state directory on one host. A manager whose state
+/// has moved thus keeps its backups, and so does one that was recovered or restored in place.
+#[derive(Debug, Clone)]
+pub struct Author {
+    pub(crate) node_id: String,
+    host: String,
+    state_dir: String,
+    /// `None` if it is unknown.
+    epoch: Option<u64>,
+}
+
+impl Author {
+    /// Describes the manager with `state_dir` on this host.
+    pub(crate) fn new(node_id: &str, state_dir: &Path, epoch: Option<u64>) -> Author {
+        Author {
+            node_id: node_id.to_owned(),
+            host: host_name(),
+            state_dir: state_dir.to_string_lossy().into_owned(),
+            epoch,
+        }
+    }
+
+    /// Returns whether this manager has written the finished `backup`. Without a readable origin,
+    /// the name decides, or a damaged backup would never expire.
+    pub(crate) fn has_written(&self, backup: &ListedBackup) -> bool {
+        let may_be_own = match &backup.status {
+            BackupStatus::Complete { origin, .. } => {
+                origin.as_ref().is_none_or(|origin| self.has_origin(origin))
+            }
+            BackupStatus::Unusable(_) => true,
+            BackupStatus::Partial => false,
+        };
+        may_be_own && backup.name.node_id == self.node_id
+    }
+
+    fn has_origin(&self, origin: &Origin) -> bool {
+        // Earlier versions did not record the state directory, which few hosts change.
+        let state_dir = origin.state_dir.as_deref().unwrap_or(PACKAGED_DIR);
+        self.epoch == Some(origin.epoch)
+            || (origin.host == self.host && state_dir == self.state_dir)
+    }
+}
+
 /// Lists the backups in a directory, oldest first. A missing directory counts as empty.
 pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
     let mut backups = Vec::new();
@@ -254,5 +302,39 @@ fn read_status(name: &BackupName, path: &Path) -> BackupStatus {
             header: Box::new(manifest_file.header),
         },
         Err(error) => BackupStatus::Unusable(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_of_another_epoch_belongs_only_to_the_manager_in_its_place() {
+        let here = &*host_name();
+        for (name, own_dir, host, state_dir, epoch, expected) in [
+            ("moved to another host", "/a", "other", Some("/b"), 1, true),
+            ("recovered in place", "/a", here, Some("/a"), 2, true),
+            ("drill on this host", "/a", here, Some("/b"), 2, false),
+            ("drill on another host", "/a", "other", Some("/a"), 2, false),
+            ("upgraded", "/a", here, None, 1, true),
+            ("upgraded and recovered", PACKAGED_DIR, here, None, 2, true),
+            (
+                "drill beside an earlier version",
+                "/a",
+                here,
+                None,
+                2,
+                false,
+            ),
+        ] {
+            let origin = Origin {
+                host: host.to_owned(),
+                state_dir: state_dir.map(str::to_owned),
+                epoch,
+            };
+            let author = Author::new("node", Path::new(own_dir), Some(1));
+            assert_eq!(author.has_origin(&origin), expected, "{name}");
+        }
     }
 }

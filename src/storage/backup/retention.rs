@@ -1,4 +1,4 @@
-//! Backup retention. Only a node's own scheduled backups are removed.
+//! Backup retention. A manager removes only the scheduled backups that it has written.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use super::cipher::Passphrase;
 use super::error::BackupError;
 use super::progress::Observer;
-use super::read::{Backup, ListedBackup, SCHEDULED_FILE, list};
+use super::read::{Author, Backup, ListedBackup, SCHEDULED_FILE, list};
 use crate::storage::dir::{files, state_dir};
 use crate::storage::external;
 
@@ -81,14 +81,14 @@ pub(crate) fn mark_scheduled(partial: &Path) -> Result<(), BackupError> {
 /// but does not displace an intact one.
 pub fn prune(
     directory: &Path,
-    node_id: &str,
+    author: &Author,
     keep: usize,
     interval: Duration,
     newest: &Path,
     in_use: &[PathBuf],
     damaged: &[PathBuf],
 ) -> Result<Vec<PathBuf>, BackupError> {
-    let mut backups = list_scheduled(directory, node_id)?;
+    let mut backups = list_scheduled(directory, author)?;
     let is_intact =
         |backup: &&ListedBackup| backup.is_complete() && !damaged.contains(&backup.path);
     let intact = backups.iter().filter(is_intact).collect();
@@ -138,7 +138,7 @@ fn select_kept(
 /// Nothing is removed if the rest would not free enough.
 pub(crate) fn prune_for_space(
     directory: &Path,
-    node_id: &str,
+    author: &Author,
     bytes: u64,
     passphrase: Option<&Passphrase>,
     in_use: &[PathBuf],
@@ -146,7 +146,7 @@ pub(crate) fn prune_for_space(
 ) -> Result<Vec<PathBuf>, BackupError> {
     // Work back from the newest backup until enough have passed verification. Only older ones
     // remain candidates.
-    let mut candidates = list_scheduled(directory, node_id)?;
+    let mut candidates = list_scheduled(directory, author)?;
     let mut intact = 0;
     while intact < INTACT_BACKUPS_MIN
         && let Some(newest) = candidates.pop()
@@ -194,10 +194,9 @@ fn unshared_bytes(path: &Path) -> u64 {
 }
 
 /// Lists a node's finished scheduled backups, oldest first. Some may be damaged.
-fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<ListedBackup>, BackupError> {
+fn list_scheduled(directory: &Path, author: &Author) -> Result<Vec<ListedBackup>, BackupError> {
     let mut backups = list(directory)?;
-    backups.retain(|backup| !backup.name.partial && backup.name.node_id == node_id);
-    backups.retain(|backup| backup.is_scheduled);
+    backups.retain(|backup| backup.is_scheduled && author.has_written(backup));
     Ok(backups)
 }
 

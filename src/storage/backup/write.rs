@@ -63,6 +63,7 @@ pub struct SourceInfo {
     pub raft_id: u64,
     /// The ID of the recovery epoch (see `storage::dir::safety`).
     pub epoch: u64,
+    pub state_dir: PathBuf,
     pub address: String,
     /// The applied index before the checkpoint was taken. The backup fails if it ends earlier.
     pub applied: u64,
@@ -236,9 +237,9 @@ fn write_contents(
         bytes: manifest.files.iter().map(|file| file.bytes).sum(),
         digests: source.digests.clone(),
     };
-    let system = rustix::system::uname();
     let origin = Origin {
-        host: system.nodename().to_string_lossy().into_owned(),
+        host: manifest::host_name(),
+        state_dir: Some(source.state_dir.to_string_lossy().into_owned()),
         epoch: source.epoch,
     };
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use super::autolock::{enable_autolock, fetch_unlock_key, wait_locked_with, write_unlock_key};
-use crate::harness::members::{id_of, start_joiner, start_managers, wait_applied};
+use crate::harness::members::{id_of, read_files, start_joiner, start_managers, wait_applied};
 use crate::harness::mounts::{FuseShare, SmallDisk};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, stdout, wait_for};
@@ -471,6 +471,46 @@ fn restored_cluster_has_the_key_that_opened_its_backup() {
     assert_restored_cluster_has(&copy, Some(&second));
     assert_restored_cluster_has(&manual, Some(&second));
     assert_restored_cluster_has(&scheduled, None);
+}
+
+#[test]
+fn restored_copy_and_its_original_leave_each_others_backups_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut original, scheduled) = start_one(dir.path());
+    original.stop();
+    let read_all = |backups: &[PathBuf]| Vec::from_iter(backups.iter().map(|it| read_files(it)));
+
+    // Each manager in turn locks its backups, and prunes all but its newest.
+    let directory_flag = format!("--backup-dir={}", dir.path().display());
+    let flags = [&directory_flag, "--backup-interval=1s", "--backup-keep=1"];
+    let lock_and_prune = |node: &mut Swarmd| {
+        let mut others = children(dir.path());
+        let state_dir = node.state_dir().display().to_string();
+        let manifest = |path: &Path| fs::read_to_string(path.join("BACKUP")).unwrap_or_default();
+        others.retain(|path| is_scheduled(path) && !manifest(path).contains(&state_dir));
+        let before = read_all(&others);
+        assert!(!before.is_empty());
+
+        node.flags.extend(flags.map(str::to_owned));
+        node.start_and_wait_ready();
+        enable_autolock(std::slice::from_ref(node));
+        let mut named = Vec::from_iter(others.iter().filter(|path| needs(path, None)));
+        named.sort();
+        wait_named(node, "unprotected", &named);
+        node.read_log();
+        node.wait_line("removed old backup");
+        node.stop();
+        assert!(read_all(&others) == before, "{others:?}");
+    };
+
+    let mut copy = Swarmd::prepare(&["--force-new-cluster"]);
+    let line = format!("restore {}", copy.state_dir().display());
+    stdout(swarm_db(&line, &scheduled, &[])).unwrap();
+    lock_and_prune(&mut copy);
+
+    original.flags.clear();
+    lock_and_prune(&mut original);
+    assert!(!scheduled.exists());
 }
 
 /// Turns autolock on, rotates its key and turns it off, and kills the manager at `point` each time.

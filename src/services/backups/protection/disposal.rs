@@ -22,7 +22,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::runtime::blocking;
 use crate::services::backups::BackupFailure;
 use crate::services::backups::mount::Record;
-use crate::storage::backup::{self, Backup, BackupError, BackupStatus, ListedBackup};
+use crate::storage::backup::{self, Author, Backup, BackupError, BackupStatus, ListedBackup};
 use crate::storage::dir::files::parent_of;
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::external::share::is_below_automounter;
@@ -49,7 +49,7 @@ pub(crate) struct LastBackup(ListedBackup);
 pub(crate) async fn delete_earlier(
     dir: &StateDir,
     configured: Option<PathBuf>,
-    node_id: &str,
+    author: Author,
 ) -> Option<LastBackup> {
     let dir = dir.view();
     let paths = blocking(move || local_directories(&dir, configured)).await;
@@ -57,8 +57,8 @@ pub(crate) async fn delete_earlier(
     let workers = Workers::new();
     let mut backups = Vec::new();
     for path in paths {
-        let node_id = node_id.to_owned();
-        let list = move |worker: &Worker| list_scheduled(worker.directory(), &node_id);
+        let author = author.clone();
+        let list = move |worker: &Worker| list_scheduled(worker.directory(), &author);
         match run(&workers, &path, list).await {
             Ok(listed) => backups.extend(listed),
             Err(error) => tracing::warn!(%error, "cannot list the backups of a former manager"),
@@ -123,9 +123,9 @@ fn local_directories(dir: &StateDir, configured: Option<PathBuf>) -> Vec<PathBuf
 }
 
 /// Lists a node's scheduled backups in a local directory. Blocks, and may hang.
-fn list_scheduled(directory: &Path, node_id: &str) -> Result<Vec<Scheduled>, BackupError> {
-    let mut listed = directories::list_local(directory, node_id)?;
-    listed.retain(|backup| backup.is_scheduled);
+fn list_scheduled(directory: &Path, author: &Author) -> Result<Vec<Scheduled>, BackupError> {
+    let mut listed = directories::list_local(directory, &author.node_id)?;
+    listed.retain(|backup| backup.is_scheduled && author.has_written(backup));
 
     let mut backups = Vec::new();
     let mut has_intact = false;

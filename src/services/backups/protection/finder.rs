@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::directories;
 use super::rekey::Scope;
 use crate::runtime::blocking;
-use crate::storage::backup::{self, BackupStatus};
+use crate::storage::backup::{self, Author, BackupStatus};
 use crate::storage::dir::state_dir::StateDir;
 use crate::storage::external::share::is_on_share;
 use crate::storage::external::workers::{Job, Worker, Workers};
@@ -16,7 +16,7 @@ const BACKUPS_MAX: usize = 100;
 /// The running manager for which a search is made.
 #[derive(Debug, Clone)]
 pub(crate) struct Owner {
-    pub node_id: String,
+    pub author: Author,
     /// The fingerprint of its unlock key, if autolock is on.
     pub fingerprint: Option<String>,
     /// Whether it has failed to give a backup its key. Otherwise the backups that it is about to
@@ -91,7 +91,7 @@ fn find_in(directory: &Path, scope: Scope, cluster_id: &str, owner: Option<&Owne
             continue;
         };
         let path = backup.path.display().to_string();
-        let owner = owner.filter(|owner| owner.node_id == backup.name.node_id);
+        let owner = owner.filter(|owner| owner.author.has_written(backup));
 
         if manifest.locked {
             // The backup of a stopped node has no fingerprint.

@@ -7,8 +7,8 @@
 //! * The scheduled ones end when the node gives up its raft data for good; see `disposal`.
 //!
 //! `finder` names the backups to which that does not apply, and `directories` knows where to look.
-//! A backup on a share or of another node is never changed, because it may be the copy that is meant
-//! to outlive this host. Neither is one with a passphrase.
+//! A backup on a share or of another [author](crate::storage::backup::Author) is never changed,
+//! because it may be the copy that is meant to outlive this host. Neither is one with a passphrase.
 
 pub(crate) mod directories;
 pub(crate) mod disposal;

@@ -94,8 +94,10 @@ pub(in crate::services::backups) async fn run_round(
     let mut outcome = Outcome::Done;
     for path in paths {
         let scope = Scope::of(&path, configured.as_deref());
+        let author = context.author();
+        let covers = move |it: &ListedBackup| author.has_written(it) && scope.covers(it);
         let (round, in_use) = (round.clone(), in_use.clone());
-        let change = move |worker: &Worker| round.change_all(worker.directory(), scope, &in_use());
+        let change = move |worker: &Worker| round.change_all(worker.directory(), covers, &in_use());
         let changed = context.workers.run(Job::Backup, &path, change).await;
         outcome = outcome.max(changed.unwrap_or(Outcome::Postponed));
     }
@@ -121,7 +123,7 @@ impl Round {
         let change = move |worker: &Worker| {
             let directory = swarm_dir.join(mirror::DIRECTORY);
             worker.enter(&directory);
-            self.change_all(&directory, Scope::All, &[])
+            self.change_all(&directory, |_| true, &[])
         };
         let changed = context
             .workers
@@ -129,8 +131,14 @@ impl Round {
         changed.unwrap_or(Outcome::Postponed)
     }
 
-    /// Changes the backups in one directory, except those `in_use`. Blocks, and may hang.
-    fn change_all(&self, directory: &Path, scope: Scope, in_use: &[PathBuf]) -> Outcome {
+    /// Changes the backups in one directory that `covers` selects, except those `in_use`. Blocks,
+    /// and may hang.
+    fn change_all(
+        &self,
+        directory: &Path,
+        covers: impl Fn(&ListedBackup) -> bool,
+        in_use: &[PathBuf],
+    ) -> Outcome {
         let mut backups = match directories::list_local(directory, &self.node_id) {
             Ok(backups) => backups,
             Err(error) => {
@@ -138,7 +146,7 @@ impl Round {
                 return Outcome::Failed;
             }
         };
-        backups.retain(|backup| scope.covers(backup) && self.is_due(backup));
+        backups.retain(|backup| covers(backup) && self.is_due(backup));
 
         let outcomes = backups.iter().map(|backup| {
             let path = backup.path.display();

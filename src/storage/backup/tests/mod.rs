@@ -24,6 +24,11 @@ use crate::storage::{StoreError, Table};
 use crate::testutil::syncs::assert_syncs;
 
 const NODE: &str = "node1";
+const STATE_DIR: &str = "/srv/swarmd";
+
+fn author() -> Author {
+    Author::new(NODE, Path::new(STATE_DIR), Some(1))
+}
 
 fn ignore_progress() -> impl FnMut(Progress) -> ControlFlow<()> {
     |_| ControlFlow::Continue(())
@@ -35,6 +40,7 @@ fn source_info() -> SourceInfo {
         node_id: NODE.into(),
         raft_id: 7,
         epoch: 1,
+        state_dir: STATE_DIR.into(),
         unlock_key_fingerprint: None,
         digests: Default::default(),
         created_at: jiff::Timestamp::now(),
@@ -715,7 +721,7 @@ async fn prune_keeps_the_backups_of_an_operator() {
     let temp = tempfile::tempdir().unwrap();
     let all = backups_at(temp.path(), &["01T03", "02T03", "03T03"]).await;
     fs::remove_file(all[0].join(super::read::SCHEDULED_FILE)).unwrap();
-    let pruned = prune(temp.path(), NODE, 1, DAY, &all[2], &[], &[]).unwrap();
+    let pruned = prune(temp.path(), &author(), 1, DAY, &all[2], &[], &[]).unwrap();
     assert_eq!(pruned, all[1..2]);
 }
 
@@ -724,7 +730,7 @@ async fn burst_of_backups_does_not_displace_those_of_earlier_days() {
     let temp = tempfile::tempdir().unwrap();
     let times = ["01T03", "02T03", "03T03", "03T09", "03T10", "03T11"];
     let all = backups_at(temp.path(), &times).await;
-    let pruned = prune(temp.path(), NODE, 2, DAY, &all[5], &[], &[]).unwrap();
+    let pruned = prune(temp.path(), &author(), 2, DAY, &all[5], &[], &[]).unwrap();
     assert_eq!(pruned, [all[0].clone(), all[3].clone()]);
 }
 
@@ -740,17 +746,17 @@ async fn prune_removes_oldest_backups_of_the_node() {
     fs::write(other.join(super::read::SCHEDULED_FILE), "").unwrap();
     // A backup without a readable manifest must not stay for ever.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
-    let pruned = prune(temp.path(), NODE, 2, DAY, &completed[3], &[], &[]).unwrap();
+    let pruned = prune(temp.path(), &author(), 2, DAY, &completed[3], &[], &[]).unwrap();
     assert_eq!(pruned, completed[..2]);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
     assert_eq!(exists, [false, false, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
-        prune(temp.path(), NODE, 2, DAY, &completed[3], &[], &[]).unwrap(),
+        prune(temp.path(), &author(), 2, DAY, &completed[3], &[], &[]).unwrap(),
         Vec::<PathBuf>::new()
     );
     // The backup passed as the newest is kept even if its name is older, as after a clock change.
-    prune(temp.path(), NODE, 0, DAY, &completed[2], &[], &[]).unwrap();
+    prune(temp.path(), &author(), 0, DAY, &completed[2], &[], &[]).unwrap();
     assert!(completed[2].exists() && !completed[3].exists());
 }
 
@@ -761,7 +767,7 @@ async fn damaged_backups_do_not_displace_intact_ones() {
     let all = backups_at(temp.path(), &times).await;
     fs::write(all[3].join(BACKUP_FILE), "nonsense").unwrap();
 
-    let pruned = prune(temp.path(), NODE, 3, DAY, &all[5], &[], &all[4..5]).unwrap();
+    let pruned = prune(temp.path(), &author(), 3, DAY, &all[5], &[], &all[4..5]).unwrap();
     assert_eq!(pruned, all[..1]);
 }
 
@@ -775,7 +781,7 @@ async fn pruning_for_space_keeps_two_backups_that_verify() {
     let free = |bytes, in_use: &[PathBuf]| {
         prune_for_space(
             temp.path(),
-            NODE,
+            &author(),
             bytes,
             None,
             in_use,

@@ -251,7 +251,7 @@ fn prune_leaves_a_backup_in_use_a_partial_one_and_a_link() {
     fs::rename(&moved, temp.path().join("archive")).unwrap();
     std::os::unix::fs::symlink("archive", &moved).unwrap();
 
-    let pruned = prune(temp.path(), NODE, 1, DAY, &newest, &[in_use], &[]).unwrap();
+    let pruned = prune(temp.path(), &author(), 1, DAY, &newest, &[in_use], &[]).unwrap();
     assert_eq!(pruned, [expired]);
 }
 
@@ -261,7 +261,14 @@ fn pruning_for_space_removes_nothing_if_cancelled_or_in_vain() {
     let rows = [7; 10_000];
     let [oldest, ..] = [1, 2, 3].map(|day| create(temp.path(), day, &rows, None).path);
     let free = |observe: Observer<'_>| {
-        prune_for_space(temp.path(), NODE, rows.len() as u64, None, &[], observe)
+        prune_for_space(
+            temp.path(),
+            &author(),
+            rows.len() as u64,
+            None,
+            &[],
+            observe,
+        )
     };
 
     let cancelled = free(&mut |_| ControlFlow::Break(()));
