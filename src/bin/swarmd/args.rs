@@ -316,7 +316,8 @@ impl NetworkFlags {
 #[command(next_help_heading = "Backups")]
 pub struct BackupFlags {
     /// Backup directory, outside the state directory and preferably on another disk (default:
-    /// /var/backups/swarmd, unless you start swarmd by hand with another --state-dir)
+    /// /var/backups/swarmd, unless you start swarmd by hand with another state directory than
+    /// the host's)
     #[arg(long)]
     pub backup_dir: Option<PathBuf>,
     /// Interval between backups; 0s disables the schedule

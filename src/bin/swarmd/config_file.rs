@@ -43,7 +43,7 @@ pub fn extend_args(args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
         Some(_) => Launcher::Unit,
         None => Launcher::Other,
     };
-    extend_args_for(launcher, args)
+    extend_args_for(launcher, Path::new(DEFAULT_PATH), args)
 }
 
 /// The origin of the command line.
@@ -54,7 +54,12 @@ enum Launcher {
     Other,
 }
 
-fn extend_args_for(launcher: Launcher, mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+/// Like [`extend_args`]. `host_file` is the configuration file of the host's own manager.
+fn extend_args_for(
+    launcher: Launcher,
+    host_file: &Path,
+    mut args: Vec<OsString>,
+) -> anyhow::Result<Vec<OsString>> {
     // This first parse only finds out which flags were given. It ignores errors, because a flag may
     // require a setting from the file. The caller parses the extended arguments strictly.
     let Ok(matches) = Cli::command()
@@ -83,25 +88,32 @@ fn extend_args_for(launcher: Launcher, mut args: Vec<OsString>) -> anyhow::Resul
     }
 
     // The default is not in the package's file, because an upgrade keeps the file that a host has.
-    if !is_leave && is_host_manager(launcher, flags) && lacks_backup_dir(&args) {
+    let all = Cli::command()
+        .ignore_errors(true)
+        .try_get_matches_from(&args);
+    if !is_leave
+        && let Ok(all) = all
+        && all.get_one::<PathBuf>("backup_dir").is_none()
+        && (launcher == Launcher::Unit || has_state_of_host(host_file, flags, &all))
+    {
         args.push(format!("--backup-dir={PACKAGED_BACKUP_DIR}").into());
     }
     Ok(args)
 }
 
-/// Returns whether this is the host's own manager, wherever its state is. `flags` are those of the
-/// command line. A manager that is started by hand with `--state-dir` may be one of several, or run
-/// without root, and must not leave its keys in the host's backup directory.
-fn is_host_manager(launcher: Launcher, flags: &ArgMatches) -> bool {
-    let state_dir = flags.get_one::<PathBuf>("state_dir");
-    launcher == Launcher::Unit || state_dir.is_none_or(|dir| dir == Path::new(PACKAGED_DIR))
-}
-
-fn lacks_backup_dir(args: &[OsString]) -> bool {
-    let matches = Cli::command()
-        .ignore_errors(true)
-        .try_get_matches_from(args);
-    matches.is_ok_and(|flags| flags.get_one::<PathBuf>("backup_dir").is_none())
+/// Returns whether the state directory is the packaged one, or comes from `host_file`. `flags` are
+/// those of the command line, and `all` include the file's.
+///
+/// Any other manager may be one of several, or run without root, and must not leave its keys in the
+/// host's backup directory.
+fn has_state_of_host(host_file: &Path, flags: &ArgMatches, all: &ArgMatches) -> bool {
+    let is_default = |matches: &ArgMatches, id: &str, default: &Path| {
+        let path = matches.get_one::<PathBuf>(id);
+        path.is_none_or(|path| path == default)
+    };
+    let packaged = Path::new(PACKAGED_DIR);
+    is_default(all, "state_dir", packaged)
+        || (is_default(flags, "state_dir", packaged) && is_default(flags, "config", host_file))
 }
 
 /// Reads and validates a file. Only the default file may be missing.
@@ -208,23 +220,29 @@ mod tests {
     use crate::args;
     use crate::reference::{self, page};
 
+    /// Parses `flags` with the host's own file, which holds `text`.
     fn parse(flags: &str, text: impl AsRef<[u8]>) -> anyhow::Result<Cli> {
-        parse_for(Launcher::Other, flags, text)
+        parse_for(Launcher::Other, "swarmd.toml", flags, text)
     }
 
-    fn parse_for(launcher: Launcher, flags: &str, text: impl AsRef<[u8]>) -> anyhow::Result<Cli> {
+    /// Like [`parse`], with the file `name` in the directory of the host's.
+    fn parse_for(
+        launcher: Launcher,
+        name: &str,
+        flags: &str,
+        text: impl AsRef<[u8]>,
+    ) -> anyhow::Result<Cli> {
         let dir = tempfile::tempdir()?;
-        let path = dir.path().join("swarmd.toml");
+        let path = dir.path().join(name);
         std::fs::write(&path, text)?;
         let line = format!("swarmd {flags} --config");
         let args = line
             .split_whitespace()
             .map(OsString::from)
             .chain([path.into()]);
-        Ok(Cli::try_parse_from(extend_args_for(
-            launcher,
-            args.collect(),
-        )?)?)
+        let host_file = dir.path().join("swarmd.toml");
+        let args = extend_args_for(launcher, &host_file, args.collect())?;
+        Ok(Cli::try_parse_from(args)?)
     }
 
     #[test]
@@ -268,19 +286,24 @@ mod tests {
     fn manager_of_the_host_has_a_backup_directory_wherever_its_state_is() {
         use Launcher::{Other, Unit};
         const DEFAULT: Option<&str> = Some("/var/backups/swarmd");
+        const HOST: &str = "swarmd.toml";
+        const OWN: &str = "scratch.toml";
 
-        for (launcher, flags, text, expected) in [
-            (Other, "", "", DEFAULT),
-            (Other, "", "backup-command = 'true'", DEFAULT),
-            (Other, "", "state-dir = '/other'", DEFAULT),
-            (Other, "-d /var/lib/swarmd/", "", DEFAULT),
-            (Unit, "", "state-dir = '/other'", DEFAULT),
-            (Unit, "-d /other", "", DEFAULT),
-            (Unit, "", "backup-dir = '/b'", Some("/b")),
-            (Other, "-d /other", "", None),
+        for (launcher, file, flags, text, expected) in [
+            (Other, HOST, "", "", DEFAULT),
+            (Other, HOST, "", "backup-command = 'true'", DEFAULT),
+            (Other, HOST, "", "state-dir = '/other'", DEFAULT),
+            (Other, HOST, "-d /var/lib/swarmd/", "", DEFAULT),
+            (Other, OWN, "", "", DEFAULT),
+            (Unit, OWN, "", "state-dir = '/other'", DEFAULT),
+            (Unit, HOST, "-d /other", "", DEFAULT),
+            (Unit, HOST, "", "backup-dir = '/b'", Some("/b")),
+            (Other, HOST, "-d /other", "", None),
+            (Other, OWN, "", "state-dir = '/other'", None),
         ] {
-            let directory = parse_for(launcher, flags, text).unwrap().backups.backup_dir;
-            assert_eq!(directory, expected.map(PathBuf::from), "{flags} {text}");
+            let cli = parse_for(launcher, file, flags, text).unwrap();
+            let expected = expected.map(PathBuf::from);
+            assert_eq!(cli.backups.backup_dir, expected, "{file} {flags} {text}");
         }
 
         let unit = include_str!("../../../packaging/systemd/swarmd.service");
