@@ -26,7 +26,7 @@ pub struct LocalNode {
     pub pairing_error: Option<String>,
     /// The names of the containers that mount a former Docker socket.
     pub stale_mounts: Vec<String>,
-    /// The directories in which this node, although it is no manager, has unencrypted backups.
+    /// The directories in which this node, although it is no manager, still has backups.
     pub left_backups: BTreeSet<PathBuf>,
     /// In-process reads that bypass gRPC. Available only while this node runs a manager.
     pub reader: Weak<DirectReader>,

@@ -78,7 +78,7 @@ fn is_true_line(line: &str, work: &Work) -> bool {
         Work::LockedReboot(_) => &["node is locked"],
         Work::Demotion => &[
             // A demotion keeps the backups that an operator has made, and these give away the cluster's secrets.
-            "node is no manager, but has unencrypted backups",
+            "node is no manager, but still has backups",
             // With autolock, the Engine must reach its own manager, and tries the others too.
             "demotion deferred: the host's Engine has no new key yet",
         ],

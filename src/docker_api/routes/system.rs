@@ -151,9 +151,9 @@ impl Fields for Info {
             }))
             .chain(self.local.left_backups.iter().map(|directory| {
                 format!(
-                    "WARNING: this node is no manager, but {} has unencrypted backups with the \
-                     cluster's secrets and keys; move or delete them, unless a manager uses that \
-                     directory",
+                    "WARNING: this node is no manager, but {} has backups with the cluster's secrets \
+                     and keys; once a manager has a backup, move or delete them, unless a manager \
+                     uses that directory",
                     directory.display()
                 )
             }))

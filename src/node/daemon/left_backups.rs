@@ -2,8 +2,9 @@
 //!
 //! A confirmed demotion deletes the node's scheduled backups on its local disks, but no others, and
 //! not the cluster's last. An unencrypted backup holds the secrets, the CA key and the manager
-//! token, and workers are often less well guarded than managers. So `docker info` and the log name
-//! its directory.
+//! token, and workers are often less well guarded than managers. A locked one yields them to its
+//! unlock key, which no rotation changes any more. So `docker info` and the log name the directory
+//! of each unencrypted backup, and of a locked one that the demotion has kept.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -50,8 +51,9 @@ pub(super) async fn report(
             && role != Some(Role::Manager)
             && let Some(cluster_id) = &cluster_id
         {
-            let backups = finder.find(cluster_id, /* owner */ None).await.unprotected;
-            let parents = backups.iter().filter_map(|path| Path::new(path).parent());
+            let found = finder.find(cluster_id, /* owner */ None).await;
+            let backups = found.unprotected.iter().chain(&found.locked_on_host);
+            let parents = backups.filter_map(|path| Path::new(path).parent());
             directories.extend(parents.map(Path::to_owned));
         }
 
@@ -78,8 +80,9 @@ fn publish(status: &watch::Sender<LocalNode>, directories: BTreeSet<PathBuf>) {
     for directory in directories.difference(&known) {
         tracing::warn!(
             directory = %directory.display(),
-            remedy = "move or delete them, unless a manager uses this directory",
-            "node is no manager, but has unencrypted backups"
+            remedy = "once a manager has a backup, move or delete them, unless a manager uses \
+                      this directory",
+            "node is no manager, but still has backups"
         );
     }
 

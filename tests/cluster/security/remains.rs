@@ -212,7 +212,7 @@ fn demotion_keeps_the_newest_intact_backup_if_no_other_manager_has_one() {
     demote(&leader, &second);
     assert_eq!(children(&backups), std::slice::from_ref(&intact));
     assert_restorable(&intact, &[]);
-    second.wait_line("has unencrypted backups");
+    second.wait_line("still has backups");
 }
 
 #[test]

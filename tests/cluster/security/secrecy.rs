@@ -1,6 +1,7 @@
 //! Neither a bundle for a bug report nor a crash reveals a secret, and a demoted manager says where
 //! it still has some.
 
+use super::autolock::enable_autolock;
 use crate::harness::members::{id_of, start_joiner, status, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{
@@ -225,7 +226,7 @@ async fn demoted_manager_keeps_its_manual_backups_and_names_them() {
     wait_warning(&socket, directory, false).await;
 
     leader.ctl(&["node", "demote", &id_of(&node)]);
-    node.wait_line("has unencrypted backups");
+    node.wait_line("still has backups");
     wait_warning(&socket, directory, true).await;
 
     // The warning outlasts a restart, and ends with the backup.
@@ -234,4 +235,21 @@ async fn demoted_manager_keeps_its_manual_backups_and_names_them() {
     wait_warning(&socket, directory, true).await;
     std::fs::remove_dir_all(&backup).expect("the backup is still there");
     wait_warning(&socket, directory, false).await;
+}
+
+#[tokio::test]
+async fn demoted_manager_names_the_locked_backup_that_it_has_kept() {
+    let leader = Swarmd::start(&[]);
+    enable_autolock(std::slice::from_ref(&leader));
+    let socket = leader.dir.path().join("second.sock");
+    let directory = leader.dir.path().join("second").display().to_string();
+    let listen = format!("--listen-docker-api={}", socket.display());
+    let flags = [&listen, "--backup-dir", &directory];
+    let mut node = start_joiner(&leader, "manager", &flags);
+    node.wait_logged("backup written and verified");
+
+    leader.ctl(&["node", "demote", &id_of(&node)]);
+    wait_warning(&socket, &directory, true).await;
+    std::fs::remove_dir_all(&directory).expect("the backup is still there");
+    wait_warning(&socket, &directory, false).await;
 }

@@ -31,6 +31,8 @@ pub(crate) struct Found {
     pub unprotected: Vec<String>,
     /// The owner's backups that need an unlock key which its state does not.
     pub with_old_key: Vec<String>,
+    /// The cluster's scheduled backups on this host's disks that need an unlock key.
+    pub locked_on_host: Vec<String>,
 }
 
 /// A repeatable search. A directory that hangs costs it one thread.
@@ -67,6 +69,7 @@ impl Finder {
             let found = found.await.unwrap_or_default();
             all.unprotected.extend(found.unprotected);
             all.with_old_key.extend(found.with_old_key);
+            all.locked_on_host.extend(found.locked_on_host);
         }
 
         all.unprotected.truncate(BACKUPS_MAX);
@@ -94,6 +97,10 @@ fn find_in(directory: &Path, scope: Scope, cluster_id: &str, owner: Option<&Owne
         let owner = owner.filter(|owner| owner.author.has_written(backup));
 
         if manifest.locked {
+            if is_local && backup.is_scheduled && header.cluster_id == cluster_id {
+                found.locked_on_host.push(path.clone());
+            }
+
             // The backup of a stopped node has no fingerprint.
             let needed = &manifest.unlock_key_fingerprint;
             let has_other_key = |owner: &Owner| {
