@@ -20,7 +20,7 @@ use super::{BackupFailure, POLL_INTERVAL, configured_passphrase, unix_now};
 use crate::api::types::Service;
 use crate::identity::Kek;
 use crate::identity::keys::earlier::EarlierKeys;
-use crate::runtime::{blocking, sleep_aligned, sleep_until};
+use crate::runtime::{Backoff, blocking, sleep_aligned, sleep_until};
 use crate::services::model::history::{Row, each_change_from};
 use crate::storage::backup::{self, Backup, BackupError, BackupHeader, BackupStatus, ListedBackup};
 use crate::storage::external::workers::{Job, Worker};
@@ -38,8 +38,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 const OLD_KEY_RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval for noticing new ones, as in a directory that was mounted late.
 const IDLE_RESCAN_INTERVAL: Duration = Duration::from_secs(300);
-/// The time after which a failed change of the backups' key is repeated, as on a full disk.
-const KEY_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+/// The longest time after which a failed change of the backups' key is repeated, as on a full disk.
+const KEY_RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// The part of the backup status that describes existing backups.
 #[derive(Debug, Clone, Default)]
@@ -412,6 +412,7 @@ impl Directory {
     ) {
         let mut finished_for = None;
         let mut retry_at: Option<Instant> = None;
+        let mut backoff = Backoff::new(RESCAN_INTERVAL, KEY_RETRY_MAX);
         loop {
             // Each new backup starts another round. It may have been begun before the key changed,
             // or be on a disk that was mounted late.
@@ -419,7 +420,11 @@ impl Directory {
             let subject = Some((kek.clone(), self.newest(), self.is_listed()));
             if finished_for != subject || retry_at.is_some_and(|at| at <= Instant::now()) {
                 let outcome = self.run_key_round(&kek, in_use.clone()).await;
-                retry_at = (outcome != Outcome::Done).then(|| Instant::now() + KEY_RETRY_INTERVAL);
+                retry_at =
+                    (outcome != Outcome::Done).then(|| Instant::now() + backoff.next_delay());
+                if outcome == Outcome::Done {
+                    backoff.reset();
+                }
                 if outcome != Outcome::Postponed {
                     finished_for = subject;
                 }

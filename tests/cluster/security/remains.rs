@@ -380,6 +380,25 @@ fn backups_in_the_backup_directory_follow_the_unlock_key() {
 }
 
 #[test]
+fn failed_change_of_a_backups_key_is_named_and_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let directory_flag = format!("--backup-dir={}", dir.path().display());
+    let node = Swarmd::start(&[&directory_flag, "--backup-interval=0s"]);
+    create_secret(&node);
+    let backup = back_up(&node);
+
+    // A file takes the place in which the new form is built.
+    let obstacle = backup.with_extension("partial");
+    fs::write(&obstacle, "").unwrap();
+    let key = enable_autolock(std::slice::from_ref(&node));
+    wait_named(&node, "unprotected", &[&backup]);
+
+    fs::remove_file(&obstacle).unwrap();
+    wait_leaking(dir.path(), &[]);
+    assert_restorable(&backup, &write_unlock_key(&node, &key));
+}
+
+#[test]
 fn backups_on_a_disk_that_was_missing_follow_when_it_returns() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, backups) = (dir.path().join("disk"), dir.path().join("mnt"));
