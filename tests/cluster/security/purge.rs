@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::harness::members::{start_managers, status, wait_applied};
+use crate::harness::members::{create_config, start_managers, status, wait_applied};
 use crate::harness::process::Process;
 use crate::harness::remains::files_yielding;
 use crate::harness::swarmd::Swarmd;
@@ -154,12 +154,41 @@ async fn ordinary_compaction_does_not_hide_a_purge_from_a_new_manager() {
             break;
         }
         for number in 0..10 {
-            crate::harness::members::create_config(&node, &format!("c{round}-{number}")).await;
+            create_config(&node, &format!("c{round}-{number}")).await;
         }
     }
 
     node.release();
     wait_erased(&node);
+    assert_erased_on(&mut node);
+}
+
+/// A peer that is catching up would otherwise need one snapshot after another.
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+async fn failed_erasure_is_repeated_and_drops_no_later_entries() {
+    const FAILURE: &str = "data key rotation failed";
+    let mut node = Swarmd::prepare(&[]);
+    node.hold_at("erasure::before_compact");
+    node.start_and_wait_ready();
+    leak_secret(&node, "key", VALUE);
+    interrupt_purge(&node, "secret/key");
+    node.wait_held();
+
+    // Without the key file, each attempt fails after it has compacted the log.
+    let key_file = node.state_dir().join("certificates/swarm-node.key");
+    let aside = node.dir.path().join("aside.key");
+    std::fs::rename(&key_file, &aside).unwrap();
+    node.release();
+    node.wait_line(FAILURE);
+    let first_index = status(&node)["firstIndex"].as_u64().unwrap();
+
+    create_config(&node, "later").await;
+    node.read_log();
+    node.wait_line(FAILURE);
+    std::fs::rename(&aside, &key_file).unwrap();
+    wait_erased(&node);
+    assert_eq!(status(&node)["firstIndex"], first_index);
     assert_erased_on(&mut node);
 }
 
@@ -227,6 +256,28 @@ fn purge_of_an_updated_service_erases_its_previous_spec_and_old_tasks() {
     node.ctl(&["history", "purge", "web"]);
     assert_erased(&back_up(&node));
     node.ctl(&["service", "scale", "web=2"]);
+    assert_erased_on(&mut node);
+}
+
+#[test]
+fn purge_erases_the_job_of_a_release_command_that_was_dropped() {
+    let mut node = Swarmd::start(&["--executor=sim"]);
+    let ctl = |line: &str| node.ctl(&Vec::from_iter(line.split(' ')));
+
+    // Like the command, the replica would end, so there is none.
+    ctl(&format!(
+        "service create -d --name=web --replicas=0 --env=PASSWORD={VALUE} \
+         --container-label=sim.run=10ms --label=swarmmanager.release-command=migrate web:1"
+    ));
+    wait_for("the command has run", TIMEOUT, || {
+        let tasks = output_text(&node.ctl_output(&["service", "ps", "web.release"]));
+        let is_complete = tasks.to_lowercase().contains("complete");
+        is_complete.then_some(()).ok_or(tasks)
+    });
+
+    ctl("service update --env-rm=PASSWORD --label-rm=swarmmanager.release-command web");
+    assert_contains(&ctl("service inspect web.release"), "PASSWORD");
+    ctl("history purge web");
     assert_erased_on(&mut node);
 }
 
