@@ -40,15 +40,18 @@ pub(super) async fn report(
             changes.borrow_and_update().state,
             NodeState::Worker | NodeState::Inactive
         );
-        let path = state_dir.path().to_owned();
-        let subject = blocking(move || read_subject(&path)).await;
+        let dir = state_dir.view();
+        let (subject, has_raft_data) =
+            blocking(move || (read_subject(dir.path()), dir.has_raft_data())).await;
         let role = subject.as_ref().and_then(|subject| subject.role);
         cluster_id = subject.map(|subject| subject.organization).or(cluster_id);
 
-        // A manager that is restarting has the state of a worker, but not its certificate.
+        // A manager that is restarting has the state of a worker, but not its certificate. One that
+        // was just demoted keeps its raft data until it has deleted its backups.
         let mut directories: BTreeSet<PathBuf> = BTreeSet::new();
         if has_no_manager
             && role != Some(Role::Manager)
+            && !has_raft_data
             && let Some(cluster_id) = &cluster_id
         {
             let found = finder.find(cluster_id, /* owner */ None).await;
