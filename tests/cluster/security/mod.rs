@@ -8,6 +8,7 @@ pub mod flood;
 mod kek;
 pub mod purge;
 pub mod random_credential_rotations;
+mod random_purges;
 pub mod rejections;
 mod remains;
 pub mod roles;

@@ -19,14 +19,18 @@ pub fn leak_secret(node: &Swarmd, name: &str, value: &str) {
     node.ctl(&["secret", "rm", name]);
 }
 
+pub fn spawn_purge(node: &Swarmd, object: &str) -> Process {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_swarmctl"));
+    command.arg("--socket").arg(node.socket());
+    Process::spawn(command.args(["history", "purge", object]))
+}
+
 /// Runs the purge of `object` until it is stored, and then kills the command.
 pub fn interrupt_purge(node: &Swarmd, object: &str) {
     let requested = || status(node)["erasure"]["version"].as_u64();
     let before = requested();
 
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_swarmctl"));
-    command.arg("--socket").arg(node.socket());
-    let _purge = Process::spawn(command.args(["history", "purge", object]));
+    let _purge = spawn_purge(node, object);
     wait_for("the purge is stored", TIMEOUT, || {
         (requested() > before).then_some(()).ok_or_else(String::new)
     });

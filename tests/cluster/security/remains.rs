@@ -27,7 +27,7 @@ fn create_secret(node: &Swarmd) {
 }
 
 /// Runs `swarm-db`, with `dir` after the first word of `line`.
-fn swarm_db(line: &str, dir: &Path, flags: &[String]) -> Output {
+pub(super) fn swarm_db(line: &str, dir: &Path, flags: &[String]) -> Output {
     let mut words = line.split(' ');
     let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     command.args(words.next()).arg(dir).args(words).args(flags);
@@ -47,7 +47,7 @@ fn yields_secret(dir: &Path, flags: &[String]) -> bool {
     })
 }
 
-fn children(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn children(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect()
 }
@@ -59,7 +59,7 @@ fn leaking(backups: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn is_scheduled(backup: &Path) -> bool {
+pub(super) fn is_scheduled(backup: &Path) -> bool {
     backup.extension().is_none() && backup.join("SCHEDULED").exists()
 }
 
@@ -352,7 +352,7 @@ fn wait_leaking(backups: &Path, expected: &[PathBuf]) {
 }
 
 /// Returns whether the key file of a backup or a state directory needs just `key`.
-fn needs(dir: &Path, key: Option<&UnlockKey>) -> bool {
+pub(super) fn needs(dir: &Path, key: Option<&UnlockKey>) -> bool {
     let content = fs::read(dir.join("certificates/swarm-node.key")).unwrap_or_default();
     ParsedKeyFile::parse(&content).is_some_and(|file| match key {
         Some(key) => file.is_locked() && file.find_kek(std::slice::from_ref(key)).is_ok(),
@@ -361,7 +361,7 @@ fn needs(dir: &Path, key: Option<&UnlockKey>) -> bool {
 }
 
 /// Waits until `node` and its scheduled backups need `key`, and its state keeps no earlier key.
-fn wait_followed(node: &Swarmd, backups: &Path, key: Option<&UnlockKey>) {
+pub(super) fn wait_followed(node: &Swarmd, backups: &Path, key: Option<&UnlockKey>) {
     wait_for("the backups have the state's key", TIMEOUT, || {
         let mut behind = children(backups);
         behind.retain(|path| path.extension().is_some() || is_scheduled(path) && !needs(path, key));
