@@ -264,6 +264,25 @@ fn purge_of_an_updated_service_erases_its_previous_spec_and_old_tasks() {
 }
 
 #[test]
+fn purge_of_a_label_fails_until_the_tasks_with_it_are_replaced() {
+    let mut node = Swarmd::start(&["--executor=sim"]);
+    let ctl = |line: &str| node.ctl(&Vec::from_iter(line.split(' ')));
+    ctl(&format!(
+        "service create --name=web --label=token={VALUE} --update-monitor=100ms web:1"
+    ));
+
+    ctl("service update --label-rm=token web");
+    let error = failure_stderr(&node.ctl_output(&["history", "purge", "web"]));
+    assert_contains(&error, "service update --force");
+
+    // An added label is in no task, and so holds up nothing.
+    ctl("service update --force web");
+    ctl("service update --label-add=team=shop web");
+    ctl("history purge web");
+    assert_erased_on(&mut node);
+}
+
+#[test]
 fn purge_erases_the_job_of_a_release_command_that_was_dropped() {
     let mut node = Swarmd::start(&["--executor=sim"]);
     let ctl = |line: &str| node.ctl(&Vec::from_iter(line.split(' ')));

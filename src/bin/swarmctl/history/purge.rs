@@ -26,7 +26,10 @@ pub(super) async fn run(context: &mut Context, mut client: Client, object: Strin
     };
     let purge = client.purge_history(request).await?.into_inner();
     if purge.erased_records == 0 {
-        note!("{object} has no history. What was deleted earlier is erased all the same.");
+        note!(
+            "{object} has no history. What was deleted earlier is erased all the same. To purge \
+             another object, take its name from `swarmctl history`."
+        );
     }
     if purge.still_exists {
         note!(
@@ -47,7 +50,8 @@ pub(super) async fn run(context: &mut Context, mut client: Client, object: Strin
     ensure!(
         !purge.uses_earlier_spec,
         "erased the history of {object}, but its update or its tasks still need an earlier spec; \
-         purge it again once all its tasks run the current one"
+         purge it again once all its tasks run the current one. After a change of its labels, replace \
+         them with `docker service update --force`"
     );
 
     let count = purge.erased_records;

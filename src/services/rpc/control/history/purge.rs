@@ -265,7 +265,7 @@ fn dispensable_task_ids(service: &Service, tasks: &[Arc<Task>]) -> Option<Vec<St
     }
 
     let mut ids = Vec::new();
-    for task in tasks.iter().filter(|it| differs_on_any_node(service, it)) {
+    for task in tasks.iter().filter(|it| has_earlier_spec(service, it)) {
         // An orphaned task may still run, if its node comes back.
         let has_ended = task::has_stopped(task)
             && !task::is_runnable(task)
@@ -282,6 +282,14 @@ fn dispensable_task_ids(service: &Service, tasks: &[Arc<Task>]) -> Option<Vec<St
         ids.push(task.id.clone());
     }
     Some(ids)
+}
+
+/// Returns whether `task` holds something that `service` no longer does. A change of the service's
+/// labels replaces no task, but each task has a copy of those that it was created with.
+fn has_earlier_spec(service: &Service, task: &Task) -> bool {
+    let current = &service.spec().annotations().labels;
+    let mut copied = task.service_annotations().labels.iter();
+    differs_on_any_node(service, task) || copied.any(|(key, value)| current.get(key) != Some(value))
 }
 
 /// Drops the rollback target of a service. Returns false if the service has been updated since it
