@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::harness::members::{create_config, start_managers, status, wait_applied};
+use crate::harness::members::{
+    PROCESS_EXECUTOR, create_config, start_managers, status, wait_applied,
+};
 use crate::harness::process::Process;
 use crate::harness::remains::files_yielding;
 use crate::harness::swarmd::Swarmd;
@@ -30,8 +32,12 @@ pub fn interrupt_purge(node: &Swarmd, object: &str) {
     let requested = || status(node)["erasure"]["version"].as_u64();
     let before = requested();
 
-    let _purge = spawn_purge(node, object);
+    let mut purge = spawn_purge(node, object);
     wait_for("the purge is stored", TIMEOUT, || {
+        // The command fails if the leader changes, as it may on a busy machine.
+        if purge.0.try_wait().unwrap().is_some_and(|it| !it.success()) {
+            purge = spawn_purge(node, object);
+        }
         (requested() > before).then_some(()).ok_or_else(String::new)
     });
 }
@@ -284,23 +290,17 @@ fn purge_of_a_label_fails_until_the_tasks_with_it_are_replaced() {
 
 #[test]
 fn purge_erases_the_job_of_a_release_command_that_was_dropped() {
-    let mut node = Swarmd::start(&["--executor=sim"]);
+    let mut node = Swarmd::start(PROCESS_EXECUTOR);
     let ctl = |line: &str| node.ctl(&Vec::from_iter(line.split(' ')));
-
-    // Like the command, the replica would end, so there is none.
     ctl(&format!(
-        "service create -d --name=web --replicas=0 --env=PASSWORD={VALUE} \
-         --container-label=sim.run=10ms --label=swarmmanager.release-command=migrate web:1"
+        "service create --name=web --env=PASSWORD={VALUE} --update-monitor=100ms \
+         --label=swarmmanager.release-command=true host sleep 1000"
     ));
-    wait_for("the command has run", TIMEOUT, || {
-        let tasks = output_text(&node.ctl_output(&["service", "ps", "web.release"]));
-        let is_complete = tasks.to_lowercase().contains("complete");
-        is_complete.then_some(()).ok_or(tasks)
-    });
 
     ctl("service update --env-rm=PASSWORD --label-rm=swarmmanager.release-command web");
-    assert_contains(&ctl("service inspect web.release"), "PASSWORD");
+    assert_contains(&ctl("service ps web.release"), "Complete");
     ctl("history purge web");
+    failure_stderr(&node.ctl_output(&["service", "inspect", "web.release"]));
     assert_erased_on(&mut node);
 }
 

@@ -8,14 +8,10 @@ use super::autolock::{enable_autolock, fetch_unlock_key, wait_locked_with, write
 use crate::harness::members::{id_of, read_files, start_joiner, start_managers, wait_applied};
 use crate::harness::mounts::{FuseShare, SmallDisk};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{
-    TIMEOUT, assert_contains, eventually, failure_stderr, output_text, stdout, wait_for,
-};
+use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, stdout, wait_for};
 use crate::membership::leave::leave;
 use crate::recovery::failpoints::kill_at_failpoint;
 use crate::recovery::mistakes::{quarantined_copies, set_join_flags};
-use swarm_manager::api::admin::FindNewestBackupRequest;
-use swarm_manager::api::admin::backups_client::BackupsClient;
 use swarm_manager::identity::{NodeKey, ParsedKeyFile, UnlockKey};
 
 const VALUE: &str = "needle-of-the-secret!";
@@ -219,37 +215,28 @@ fn demotion_keeps_the_newest_intact_backup_if_no_other_manager_has_one() {
     second.wait_line("still has backups");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn manager_with_an_overdue_backup_does_not_vouch_for_it() {
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn demotion_keeps_the_newest_backup_if_that_of_the_other_manager_is_overdue() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, _) = start_one(dir.path());
-    let client = BackupsClient::new(node.channel().await);
-    let ask = || async {
-        let mut client = client.clone();
-        let response = client.find_newest_backup(FindNewestBackupRequest {}).await;
-        response.unwrap().into_inner()
-    };
-    eventually("the backup is current", || async {
-        let newest = ask().await;
-        newest.is_kept_current.then_some(()).ok_or_else(String::new)
-    })
-    .await;
+    let (mut leader, second, _) = start_two(dir.path());
 
-    // A backup's name has its time. The schedule may add another backup meanwhile.
-    let this_year = format!("-{}", jiff::Timestamp::now().strftime("%Y"));
-    let newest = eventually("all backups are from 2020", || async {
-        for path in children(dir.path())
-            .iter()
-            .filter(|path| is_scheduled(path))
-        {
-            let name = path.file_name().unwrap().to_str().unwrap();
-            fs::rename(path, dir.path().join(name.replace(&this_year, "-2020"))).unwrap();
-        }
-        let newest = ask().await;
-        let is_old = (1..1_610_000_000).contains(&newest.created_unix_seconds);
-        is_old.then_some(newest).ok_or_else(String::new)
-    });
-    assert!(!newest.await.is_kept_current);
+    // The leader's backups get names from 2020. It finishes no other, and reports no error yet.
+    leader.stop();
+    let own = leader.dir.path().join("backups");
+    for (number, path) in children(&own)
+        .iter()
+        .filter(|it| is_scheduled(it))
+        .enumerate()
+    {
+        let name = format!("backup-{}-20200101T000000-{number:03}", id_of(&leader));
+        fs::rename(path, own.join(name)).unwrap();
+    }
+    leader.hold_at("backup::before_rename");
+    leader.start_and_wait_ready();
+
+    demote(&leader, &second);
+    assert_eq!(leaking(dir.path()).len(), 1);
 }
 
 #[test]
@@ -552,7 +539,9 @@ fn restored_copy_and_its_original_leave_each_others_backups_alone() {
         enable_autolock(std::slice::from_ref(node));
         let mut named = Vec::from_iter(others.iter().filter(|path| needs(path, None)));
         named.sort();
-        wait_named(node, "unprotected", &named);
+        if !named.is_empty() {
+            wait_named(node, "unprotected", &named);
+        }
         node.read_log();
         node.wait_line("removed old backup");
         node.stop();
