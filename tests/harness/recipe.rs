@@ -27,6 +27,35 @@ pub fn first_block(text: &str) -> String {
     commands.to_owned()
 }
 
+/// Checks that `printed` has the lines of the block after `<!-- output: NAME -->` in `document`.
+///
+/// Only a line's words count, in their order. IDs, times and the guides' hostnames all have a digit,
+/// and so may differ.
+pub fn check_output(document: &str, name: &str, printed: &str) -> Result<(), String> {
+    let marker = format!("<!-- output: {name} -->");
+    let (_, rest) = document.split_once(&marker).expect("no output marker");
+    let (_, rest) = rest.split_once("```text\n").expect("no text block");
+    let (shown, _) = rest.split_once("```").expect("unterminated text block");
+
+    for line in shown.lines() {
+        let is_printed = printed.lines().any(|candidate| {
+            let mut found = words(candidate);
+            words(line).all(|word| found.any(|it| it == word))
+        });
+        if !is_printed {
+            return Err(format!("the guide shows {line:?}, but got:\n{printed}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the parts of a line that have a letter and no digit, without their punctuation.
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    line.split_whitespace()
+        .map(|part| part.trim_matches(|it: char| !it.is_alphanumeric()))
+        .filter(|part| !part.is_empty() && !part.contains(|it: char| it.is_ascii_digit()))
+}
+
 /// A finished block's output, and a guard that kills its background processes on drop.
 pub struct BackgroundJobs {
     process_group: rustix::process::Pid,

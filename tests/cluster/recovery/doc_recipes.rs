@@ -67,6 +67,11 @@ pub fn run_recipe(name: &str, node: &Swarmd, extra_variables: &[(&str, String)])
     recipe::run(&commands, node.dir.path(), &variables)
 }
 
+/// Checks that a recipe has printed what its guide shows.
+pub fn check_output(name: &str, printed: &str) -> Result<(), String> {
+    recipe::check_output(GUIDES, name, printed)
+}
+
 /// Kills the process that a recipe started, and restarts the node in the harness.
 fn restart_in_harness(node: &mut Swarmd, jobs: BackgroundJobs) {
     drop(jobs);
@@ -97,6 +102,12 @@ fn every_recipe_is_tested() {
     for name in names {
         assert!(source.contains(&format!("run_recipe(\"{name}\"")), "{name}");
     }
+
+    for marked in GUIDES.split("<!-- output: ").skip(1) {
+        let (name, _) = marked.split_once(" -->").expect("unterminated marker");
+        let call = format!("check_output(\"{name}\"");
+        assert!(source.contains(&call), "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,11 +121,7 @@ async fn recover_from_a_lost_quorum() {
     returning.kill();
     wait_for("the loss of quorum is reported", TIMEOUT, || {
         let jobs = run_recipe("look", &survivor, &[]);
-        if jobs.output.contains("have no quorum") {
-            Ok(())
-        } else {
-            Err(jobs.output.clone())
-        }
+        check_output("look", &jobs.output)
     });
     let jobs = run_recipe("lost-quorum", &survivor, &[]);
     assert!(
@@ -122,6 +129,7 @@ async fn recover_from_a_lost_quorum() {
         "{}",
         jobs.output
     );
+    check_output("lost-quorum", &jobs.output).unwrap();
     assert_eq!(config_count(&survivor).await, 1);
     create_config(&survivor, "after").await;
     assert_eq!(cluster_changes(&survivor, "forced recovery").len(), 1);

@@ -1,6 +1,6 @@
 //! The guide to post-mortems, on the files of a manager that has run a service.
 
-use super::doc_recipes::{only_backup, run_recipe};
+use super::doc_recipes::{check_output, only_backup, run_recipe};
 use crate::harness::assert_contains;
 use crate::harness::swarmd::Swarmd;
 
@@ -34,9 +34,11 @@ fn guide_answers_each_question() {
     ];
     let summary = run_recipe("post-mortem-summary", &node, &[]);
     assert_contains(&summary.output, "alpha, node ");
+    check_output("post-mortem-summary", &summary.output).unwrap();
 
     let changes = &run_recipe("post-mortem-changes", &node, &variables).output;
     assert_contains(changes, "@alpha");
+    check_output("post-mortem-changes", changes).unwrap();
     let changed = changes.lines().filter(|it| it.starts_with(['-', '+']));
     let changed = Vec::from_iter(changed.skip(2).map(|it| it.replace([' ', '"'], "")));
     let expected = ["--DB_HOST=<hidden>", "+-DB_HOST=<hidden,changed>"];
