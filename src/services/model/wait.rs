@@ -293,6 +293,11 @@ impl Wait {
             Cause::ClusterVolume {
                 is_on_down_node, ..
             } => is_on_down_node || self.age > STEP_MAX,
+            // The home takes the task again, as when a drain has just ended. The scheduler is about
+            // to notice that.
+            Cause::Home(_, HomeFault::Unfit { .. }) => {
+                self.survey.as_ref().is_none_or(|it| it.suitable == 0)
+            }
             Cause::Allocation(lack) => lack == Some(AllocationFailure::FreeAddress),
             _ => self.is_for_data(),
         }

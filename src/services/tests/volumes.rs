@@ -324,6 +324,19 @@ fn dry_run(world: &World) -> RebalanceResponse {
 }
 
 #[test]
+fn end_of_a_drain_is_not_critical_before_the_scheduler_has_noticed_it() {
+    let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
+    run(&mut world, "deploy db volume=data\nnode n1 drain");
+    run(&mut world, "advance 1m\nstop\nnode n1 active");
+
+    let now = time::now().seconds + 3600;
+    let mut problems = world.store.view(|view| diagnose_store(view, now));
+    problems.retain(|it| it.finding.check == "volume_unavailable");
+    let severities = Vec::from_iter(problems.into_iter().map(|it| it.finding.severity));
+    assert_eq!(severities, ["warning"]);
+}
+
+#[test]
 fn rebalance_leaves_a_database_alone_unless_it_has_no_affinity() {
     let mut world = World::with_nodes(&["n1"], /* history_limit */ 5);
     run(
