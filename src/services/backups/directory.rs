@@ -15,13 +15,12 @@ use super::mount::{Location, Record};
 use super::protection::finder::{Finder, Owner};
 use super::protection::rekey::{self, Outcome};
 use super::scrub::{self, Scrubber};
-use super::unsaved::{self, Unsaved};
+use super::unsaved::Unsaved;
 use super::{BackupFailure, POLL_INTERVAL, configured_passphrase, unix_now};
-use crate::api::types::Service;
 use crate::identity::Kek;
 use crate::identity::keys::earlier::EarlierKeys;
 use crate::runtime::{Backoff, blocking, sleep_aligned, sleep_until};
-use crate::services::model::history::{Row, each_change_from};
+use crate::services::model::history::each_change_from;
 use crate::storage::backup::{self, Backup, BackupError, BackupHeader, BackupStatus, ListedBackup};
 use crate::storage::external::workers::{Job, Worker};
 use crate::storage::{Interest, ReadTx, RecordTable, Table};
@@ -339,19 +338,7 @@ impl Directory {
                     batch = events.recv() => batch,
                 };
                 let Ok(batch) = batch else { break };
-
-                let changes = batch.changes.iter();
-                let mut services = changes
-                    .filter_map(|change| change.old::<Service>().zip(change.get::<Service>()));
-                if services.any(|(old, new)| unsaved::ends_rollout(old, new)) {
-                    let after = batch.index.saturating_sub(1);
-                    self.unsaved.lock().add_at(after, unix_now());
-                }
-                for row in batch.changes.iter().filter_map(|change| change.records().1) {
-                    if let Some(Row::Change(_, change)) = Row::new(&row.id, row.record) {
-                        self.unsaved.lock().add(&change);
-                    }
-                }
+                self.unsaved.lock().add_batch(&batch, unix_now());
             }
             sleep(POLL_INTERVAL).await;
         }

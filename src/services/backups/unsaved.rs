@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 
 use crate::api::admin::HistoryRecord;
 use crate::api::types::Service;
-use crate::services::model::history::Verb;
+use crate::services::model::history::{Row, Verb};
 use crate::services::model::workload::{Phase, Workload};
+use crate::storage::EventBatch;
 
 /// Time without a change after which a backup is due. A deploy consists of many requests.
 const QUIET_SECS: u64 = 10;
@@ -38,8 +39,25 @@ impl Unsaved {
         }
     }
 
+    /// Notes the changes of one commit, which was applied at the Unix time `now`: its history
+    /// records, and the rollouts that it ends.
+    pub(super) fn add_batch(&mut self, batch: &EventBatch, now: i64) {
+        for change in &batch.changes {
+            if let Some((old, new)) = change.old::<Service>().zip(change.get::<Service>())
+                && ends_rollout(old, new)
+            {
+                self.add_at(batch.index.saturating_sub(1), now);
+            }
+            if let Some(row) = change.records().1
+                && let Some(Row::Change(_, record)) = Row::new(&row.id, row.record)
+            {
+                self.add(&record);
+            }
+        }
+    }
+
     /// Notes a change that follows the log index `after`, at a Unix time.
-    pub(super) fn add_at(&mut self, after: u64, time: i64) {
+    fn add_at(&mut self, after: u64, time: i64) {
         if after >= self.saved_index {
             let index = self.indexes.entry(time).or_default();
             *index = after.max(*index);
@@ -76,7 +94,7 @@ impl Unsaved {
 
 /// Returns true if a change of a service ends its rollout or its release command. That counts as a
 /// client's change, because the backup after a deploy lacks the tasks of a rollout that takes longer.
-pub(super) fn ends_rollout(old: &Service, new: &Service) -> bool {
+fn ends_rollout(old: &Service, new: &Service) -> bool {
     let old = Workload::of(old);
     let new = Workload::of(new);
     let is_rolling = |phase| matches!(phase, Phase::Updating | Phase::RollingBack);
