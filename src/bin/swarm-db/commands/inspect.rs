@@ -228,7 +228,7 @@ fn print_tables(
         .collect();
     for (number, line) in texts.chunks(COUNTS_PER_LINE).enumerate() {
         let name = if number == 0 { "Tables" } else { "" };
-        print_field(out, name, &line.join(", "))?;
+        print::paragraphs(out, |out| print_field(out, name, &line.join(", ")))?;
     }
 
     if !db.members.is_empty() {
