@@ -278,8 +278,11 @@ fn purge_of_a_label_fails_until_the_tasks_with_it_are_replaced() {
     ));
 
     ctl("service update --label-rm=token web");
+    assert_contains(&ctl("service inspect web"), VALUE);
     let error = failure_stderr(&node.ctl_output(&["history", "purge", "web"]));
     assert_contains(&error, "service update --force");
+    // The previous spec goes all the same.
+    assert!(!ctl("service inspect web").contains(VALUE));
 
     // An added label is in no task, and so holds up nothing.
     ctl("service update --force web");

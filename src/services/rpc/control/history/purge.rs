@@ -4,7 +4,7 @@
 //! whatever has been deleted, even if the leader fails halfway. Repeating a purge is always safe,
 //! and also erases if no record is left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::api::admin::{HistoryRecord, PurgeHistoryResponse};
@@ -106,6 +106,10 @@ impl Past {
                 self.uses_earlier_spec = true;
                 return Ok(());
             };
+            // A running task may keep an old label, which is no reason to keep anything else.
+            let dispensable = BTreeSet::from_iter(&ids);
+            let mut kept = tasks.iter().filter(|it| !dispensable.contains(&it.id));
+            self.uses_earlier_spec |= kept.any(|it| has_earlier_spec(&service, it));
             self.old_task_ids.extend(ids);
             self.settled_services.push(service);
         }
@@ -276,10 +280,11 @@ fn dispensable_task_ids(service: &Service, tasks: &[Arc<Task>]) -> Option<Vec<St
             && !TaskFacts::is_suspended(task);
         let is_unwanted = task.desired_state == task::REMOVE || is_replaced || has_left_node;
         let is_past_run = is_stale_iteration(task, service) && task::is_terminal(task);
-        if !(has_ended && is_unwanted || is_past_run) {
+        if has_ended && is_unwanted || is_past_run {
+            ids.push(task.id.clone());
+        } else if differs_on_any_node(service, task) {
             return None;
         }
-        ids.push(task.id.clone());
     }
     Some(ids)
 }
