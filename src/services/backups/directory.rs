@@ -274,9 +274,10 @@ impl Directory {
             tracing::error!(%error, "failed to list backups");
             Vec::new()
         });
+        let author = self.context.author();
         let own = listed
             .iter()
-            .rfind(|backup| backup.is_complete() && backup.name.node_id == parts.node_id);
+            .rfind(|backup| backup.is_complete() && author.has_written(backup));
 
         let mut status = self.status.lock();
         let mut newest = None;

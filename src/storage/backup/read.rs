@@ -245,9 +245,15 @@ impl Author {
 
     fn has_origin(&self, origin: &Origin) -> bool {
         // Earlier versions did not record the state directory, which few hosts change.
-        let state_dir = origin.state_dir.as_deref().unwrap_or(PACKAGED_DIR);
-        self.epoch == Some(origin.epoch)
-            || (origin.host == self.host && state_dir == self.state_dir)
+        let has_same_dir = || match &origin.state_dir {
+            Some(recorded) => *recorded == self.state_dir,
+            None => {
+                let packaged = Path::new(PACKAGED_DIR);
+                let resolved = packaged.canonicalize().unwrap_or(packaged.to_owned());
+                [packaged, resolved.as_path()].contains(&Path::new(&self.state_dir))
+            }
+        };
+        self.epoch == Some(origin.epoch) || (origin.host == self.host && has_same_dir())
     }
 }
 
