@@ -43,15 +43,17 @@
 //! reasons, and for the first two its status names the task:
 //!
 //! 1. **Too many slots have failed:** a larger share of those to update than `max_failure_ratio`,
-//!    which by default means one. A slot counts as failed even if its restart runs, or it gets a turn
-//!    later.
+//!    so by default a single slot. A slot counts as failed even if its restart runs, or it gets a
+//!    turn later.
 //! 2. **The deadline has passed.** With the label `swarmmanager.update-deadline`, the update has
 //!    waited that long for a task to start or settle, and no slot's turn has ended meanwhile.
 //! 3. **The store has rejected a step.**
 //!
 //! In the first two cases, the failure action `continue` goes on instead, and `rollback` rolls back.
-//! A rollback is never rolled back: it pauses. A failed release command pauses its service before
-//! the update begins, which is the work of [`jobs`](super::jobs).
+//! A rollback is never rolled back: it pauses. So does an update whose rollback is blocked. The status
+//! does not tell the first two cases apart, but the task that it names has failed only in the first.
+//! A failed release command pauses its service before the update begins,
+//! which is the work of [`jobs`](super::jobs).
 //!
 //! # The parts
 //!
