@@ -397,20 +397,8 @@ impl Shop {
              docker service inspect -f '{{{{json .UpdateStatus}}}}' {name}"
         ));
 
-        // A task whose data is on a lost host is not replaced, and keeps its last reported state.
-        // Only swarmctl shows that it is still wanted.
-        let wanted = self.sh(&format!(
-            "swarmctl service ps --no-trunc -f desired-state=running \
-             --format '{{{{.Name}}}}.{{{{.ID}}}}' {name}"
-        ));
-        let stranded = before
-            .lost
-            .iter()
-            .filter(|task| wanted.contains(task.as_str()))
-            .count();
-
         let waiting = states.matches("/New").count() + states.matches("/Pending").count();
-        if (waiting + stranded) as u64 != unplaced
+        if waiting as u64 != unplaced
             || states.matches("/Running").count() != new.len()
             || states.contains("\"updating\"")
         {
