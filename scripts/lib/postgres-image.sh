@@ -8,7 +8,8 @@ tar -C root -xf "$TAR"
 programs="$BIN/postgres $BIN/initdb $BIN/pg_dump $BIN/pg_isready $BIN/psql /usr/bin/flock"
 version=$(basename "${BIN%/bin}")
 cp -rL --parents $programs $(ldd $programs | grep -o '\s/[^ ]*' | sort -u) \
-    "${BIN%/bin}"/lib/plpgsql.so "${BIN%/bin}"/lib/dict_snowball.so /usr/share/zoneinfo/UTC root
+    "${BIN%/bin}"/lib/plpgsql.so "${BIN%/bin}"/lib/dict_snowball.so "${BIN%/bin}"/lib/amcheck.so \
+    /usr/share/zoneinfo/UTC root
 cp -r --parents /usr/share/postgresql/$version root
 ln -s $BIN/postgres $BIN/initdb $BIN/pg_dump $BIN/pg_isready $BIN/psql root/bin
 

@@ -22,16 +22,20 @@ thread_local! {
     static SELECTED_DIR: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }
 
-/// Makes this thread use the Engine of Debian sid. Returns false if `scripts/deps` has not
-/// downloaded it.
-pub(super) fn select_newest() -> bool {
+/// Returns the directory into which `scripts/deps` unpacks programs.
+pub(super) fn cache_dir() -> PathBuf {
     let default = || {
         std::env::home_dir()
             .unwrap_or_default()
             .join(".cache/swarm/compat")
     };
-    let cache = std::env::var_os("SWARM_COMPAT_CACHE").map_or_else(default, PathBuf::from);
-    let dir = cache.join("engine-sid/usr/bin");
+    std::env::var_os("SWARM_COMPAT_CACHE").map_or_else(default, PathBuf::from)
+}
+
+/// Makes this thread use the Engine of Debian sid. Returns false if `scripts/deps` has not
+/// downloaded it.
+pub(super) fn select_newest() -> bool {
+    let dir = cache_dir().join("engine-sid/usr/bin");
     let exists = dir.join("dockerd").exists();
     SELECTED_DIR.set(Some(dir));
     exists

@@ -17,12 +17,17 @@ use rustix::process::{Signal, kill_process};
 use super::isolation;
 
 /// A network and UTS (hostname) namespace, represented by the process that keeps it alive.
-struct Namespace(Child);
+struct Namespace(Child, &'static [&'static str]);
+
+/// The options of `unshare` and `nsenter` for a host that shares the test's mounts, and for one with its own.
+const SHARED_MOUNTS: &[&str] = &["--net", "--uts"];
+const PRIVATE_MOUNTS: &[&str] = &["--net", "--uts", "--mount"];
 
 impl Namespace {
-    fn new() -> Arc<Namespace> {
+    fn new(kinds: &'static [&'static str]) -> Arc<Namespace> {
         let mut holder = Command::new("unshare")
-            .args(["--net", "--uts", "sh", "-c", "echo && exec cat"])
+            .args(kinds)
+            .args(["sh", "-c", "echo && exec cat"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -32,12 +37,14 @@ impl Namespace {
         stdout
             .read_exact(&mut [0])
             .expect("the namespace is created");
-        Arc::new(Namespace(holder))
+        Arc::new(Namespace(holder, kinds))
     }
 
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = isolation::command("nsenter");
-        command.args(["--net", "--uts", "--target", &self.0.id().to_string()]);
+        command
+            .args(self.1)
+            .args(["--target", &self.0.id().to_string()]);
         command.arg(program);
         command
     }
@@ -64,7 +71,17 @@ pub struct Lan {
 
 impl Lan {
     pub fn new() -> Lan {
-        let switch = Namespace::new();
+        Lan::with_namespaces(SHARED_MOUNTS)
+    }
+
+    /// Returns a network on whose hosts the same path can be different directories, once they have mounted
+    /// something there. Commands on them start in `/`.
+    pub fn with_private_mounts() -> Lan {
+        Lan::with_namespaces(PRIVATE_MOUNTS)
+    }
+
+    fn with_namespaces(kinds: &'static [&'static str]) -> Lan {
+        let switch = Namespace::new(kinds);
         switch.run("ip link add lan type bridge; ip link set lan up");
         Lan {
             switch,
@@ -92,7 +109,7 @@ pub struct Host {
 
 impl Host {
     fn attach(switch: &Arc<Namespace>, name: String, ip: Ipv4Addr) -> Host {
-        let namespace = Namespace::new();
+        let namespace = Namespace::new(switch.1);
         switch.run(&format!(
             "ip link add {name} type veth peer name eth0 netns {}
              ip link set {name} master lan up",

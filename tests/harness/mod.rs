@@ -29,6 +29,7 @@ pub mod registry;
 pub mod remains;
 #[path = "../../src/testutil/scale.rs"]
 mod scale;
+pub mod sshd;
 pub mod swarmd;
 pub mod terminal;
 pub mod watches;

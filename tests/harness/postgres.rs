@@ -68,6 +68,24 @@ impl Client {
         stdout(psql.output().expect("psql starts"))
     }
 
+    /// Asserts that `pg_amcheck` finds no fault in any table or index.
+    pub fn assert_no_corruption(&self) {
+        let mut check = self.host.command(bin_dir().join("pg_amcheck"));
+        check.args([
+            "--install-missing",
+            "--heapallindexed",
+            "--all",
+            "-U",
+            "postgres",
+            "-h",
+            &self.servers,
+        ]);
+        assert_eq!(
+            stdout(check.output().expect("pg_amcheck starts")),
+            Ok(String::new())
+        );
+    }
+
     /// Inserts a row. Like most applications, creates its table if the database is empty.
     fn insert(&self, id: u32) -> Result<String, String> {
         self.query(&format!(

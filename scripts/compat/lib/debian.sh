@@ -62,6 +62,13 @@ use_newer_engine() {
     dockerd --version
 }
 
+# Unpacks OpenSSH into $cache/sshd. Installing the server would start it on this machine.
+unpack_sshd() {
+    [ ! -d "$cache/sshd" ] || return 0
+    apt-get -qq update
+    unpack "$cache/sshd" openssh-server openssh-client libwrap0
+}
+
 # Puts etcd, etcdctl and etcdutl of a newer Debian release first on PATH. Debian 12 has only
 # etcd 3.4, which lacks etcdutl.
 use_newer_etcd() {
