@@ -144,7 +144,7 @@ bench-compare: deps-integration release
 		echo "== swarm-bench $$workload $$engine"; \
 		$(WITH_NEWEST_ENGINE) $(BINARIES)/swarm-bench $$workload $$engine --dir $(TARGET_DIR) || exit; \
 	done; done
-	$(WITH_NEWEST_ENGINE) SWARM_TEST_SCALE=$${SWARM_TEST_SCALE:-0.1} $(ENGINE_BENCH) -E 'not test(/^bench::/)'
+	$(WITH_NEWEST_ENGINE) SWARM_TEST_SCALE=$${SWARM_TEST_SCALE:-0.1} $(ENGINE_BENCH) -E 'not test(/^(moves::)?bench::/)'
 
 # The comparison with Docker's manager in real time; see docs/testing.md. These run without
 # nextest, whose time limit they exceed.
@@ -163,7 +163,7 @@ bench-storage: release
 		$(BINARIES)/swarm-bench storage --etcd $(if $(BASELINE),--baseline $(BASELINE)) --dir $(TARGET_DIR)
 
 bench-docker-api: deps-integration
-	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^bench::/)'
+	SWARM_TEST_SCALE=1 $(ENGINE_BENCH) -E 'test(/^(moves::)?bench::/)' $(T)
 
 bench: deps
 	$(CARGO) bench --locked --features jemalloc $(if $(FEATURES),--features $(FEATURES))

@@ -129,6 +129,13 @@ pub fn is_docker_engine(node: &Node) -> bool {
     !version.is_empty() && !version.starts_with("swarmd/")
 }
 
+/// Returns the major and minor version with which a `swarmd` node has last registered.
+pub(crate) fn swarmd_release(node: &Node) -> Option<[u64; 2]> {
+    let version = &node.description().engine().engine_version;
+    let mut numbers = version.strip_prefix("swarmd/")?.split('.');
+    Some([numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?])
+}
+
 /// Returns whether a node's spec asks for the manager role.
 pub fn is_desired_manager(node: &Node) -> bool {
     node.spec().desired_role() == NodeRole::Manager

@@ -337,12 +337,12 @@ mod tests {
             all().iter().filter(|method| predicate(method)).count()
         };
         // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
-        // ResourceAllocator 2, LogBroker 2) and 35 of ours (RootKey 1, Orchestration 6, JoinTokens
-        // 3, Nodes 12, History 4, Registries 3, Restore 6). The remote port adds RaftMembership
+        // ResourceAllocator 2, LogBroker 2) and 37 of ours (RootKey 1, Orchestration 6, JoinTokens
+        // 3, Nodes 14, History 4, Registries 3, Restore 6). The remote port adds RaftMembership
         // (2); the control socket adds Logs (1) and all of Control.
-        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 35);
+        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 37);
         let control = count(|method| method.path.contains(".Control/"));
-        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 35);
+        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 37);
         for path in [
             "/docker.swarmkit.v1.Control/ListNodes",
             "/docker.swarmkit.v1.Logs/SubscribeLogs",

@@ -21,8 +21,9 @@ pub struct ByteProgress {
 impl ByteProgress {
     pub fn start() -> ByteProgress {
         let bar = ProgressBar::new(0);
-        let style =
-            ProgressStyle::with_template("{msg:12} {bytes:>10} of {total_bytes} {wide_bar}");
+        let style = ProgressStyle::with_template(
+            "{msg:12} {bytes:>10} of {total_bytes} {wide_bar} {bytes_per_sec:>13}",
+        );
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         ByteProgress {
             bar,

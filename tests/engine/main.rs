@@ -30,6 +30,7 @@ mod logs;
 mod lost_server;
 mod migration;
 mod modes;
+mod moves;
 mod overlay;
 mod pair;
 mod pair_lifecycle;

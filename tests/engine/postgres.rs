@@ -262,29 +262,6 @@ impl Shop {
         self.verify("a mistyped image");
         assert_eq!(self.sh(HOME, CONTAINER), container);
     }
-
-    /// Runs the commands of the guide's recipe, each on the host of its prompt.
-    fn move_as_documented(&mut self) {
-        let guide = include_str!("../../docs/volumes.md");
-        let (_, recipe) = guide.split_once("### Move a database").unwrap();
-        let (recipe, _) = recipe.split_once("\n#").unwrap();
-        let prompts = ["worker-1", "worker-2", "manager"];
-        for (prompt, command) in recipe
-            .lines()
-            .filter_map(|line| line.trim().split_once("$ "))
-        {
-            let index = prompts.iter().position(|each| *each == prompt).unwrap();
-            let command = command
-                .replace("worker-1", &self.machines[0].host.name)
-                .replace("worker-2", &self.machines[1].host.name)
-                .replace("busybox", "$IMAGE");
-            self.sh(index, &command);
-        }
-        self.machines.swap(HOME, 1);
-        self.verify("a move");
-        assert_ne!(self.sh(HOME, CONTAINER), "");
-        self.machines[HOME].wait_output("swarmctl doctor | sed -n /volume_/p", "");
-    }
 }
 
 #[test]
@@ -316,14 +293,13 @@ mod slow {
 
     #[test]
     #[ignore = "slow: make test-slow"]
-    fn rows_survive_a_lost_link_a_power_cut_a_move_and_other_reboots() {
+    fn rows_survive_a_lost_link_a_power_cut_and_other_reboots() {
         if !engine_available() || !postgres::available() || !Registry::available() {
             return;
         }
         let mut shop = Shop::deploy();
         shop.unplug();
         shop.cut_power();
-        shop.move_as_documented();
         shop.reboot(1);
         shop.reboot(2);
     }

@@ -76,6 +76,16 @@ fn describe(table: RecordTable, row: &AnyObject, line: &mut ObjectLine) -> Optio
             line.name = format!("{}/{}", volume.name, volume.slot);
             copies_text(&volume)
         }
+        T::Move => {
+            let stored: ServiceMove = read(row)?;
+            line.name = stored.name();
+            let state = if stored.is_cancelled {
+                ", cancelled"
+            } else {
+                ""
+            };
+            format!("{} to {}{state}", stored.source_name, stored.target_name)
+        }
         T::NetworkKeys => format!("{} exposed", read::<NetworkKeyRotation>(row)?.exposed_keys),
         T::OpenFindings => format!("{} open", read::<OpenFindings>(row)?.findings.len()),
         T::RemovedNode => read::<StoredRemovedNode>(row)?.info?.name,

@@ -91,7 +91,7 @@ pub async fn retry_transient<T>(
 
 /// Returns whether a retry may succeed. Leader changes and broken connections produce many
 /// different codes, so the permanent ones are listed instead.
-fn is_transient(error: &anyhow::Error) -> bool {
+pub fn is_transient(error: &anyhow::Error) -> bool {
     use tonic::Code::*;
     !matches!(
         error.downcast_ref().map(Status::code),

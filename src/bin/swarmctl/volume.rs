@@ -160,6 +160,7 @@ async fn release(
     let before = listed.volumes;
     let is_recorded = |name: &String| {
         before.iter().any(|volume| volume.name == *name)
+            || listed.volumes_with_device.contains(name)
             || listed
                 .cluster_volumes
                 .iter()
@@ -267,7 +268,7 @@ pub async fn homes_on(
     let mut homes: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for volume in response.volumes {
         for copy in volume.copies {
-            if copy.node_id == node_id && !copy.is_hint && !copy.left_behind {
+            if copy.node_id == node_id && copy.is_home() {
                 let names = homes.entry((copy.service, volume.slot)).or_default();
                 names.push(volume.name.clone());
             }

@@ -157,9 +157,8 @@ async fn homes_on(backends: &Backends, node_id: &str) -> Result<BTreeMap<String,
 
     for volume in volumes {
         let mut copies = volume.copies.into_iter();
-        let home = copies.find(|it| {
-            it.node_id == node_id && !it.is_hint && !it.left_behind && guarded.contains(&it.service)
-        });
+        let home = copies
+            .find(|it| it.node_id == node_id && it.is_home() && guarded.contains(&it.service));
         homes.extend(home.map(|home| (volume.name, home.service)));
     }
     Ok(homes)

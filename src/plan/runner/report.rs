@@ -12,6 +12,7 @@ use crate::api::types::{Service, Task, Volume};
 use crate::api::{task, time};
 use crate::services::model::finder::Waits;
 use crate::services::model::progress::{Nodes, Progress, is_active};
+use crate::services::model::remedy::Remedy;
 use crate::services::model::rollout::dependencies::{Awaited, RESTART_WAIT_MAX, Readiness};
 use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::volumes::spec::local_volumes;
@@ -265,7 +266,12 @@ impl Comparison<'_> {
             } else if position < GROUPS_MAX
                 && let Some(wait) = self.waits.of(task)?
             {
-                with_names(self.states.after, &wait.to_string())?
+                let mut reason = with_names(self.states.after, &wait.to_string())?;
+                let mut remedies = wait.remedies.iter();
+                if let Some(remedy) = remedies.find(|it| matches!(it, Remedy::Move { .. })) {
+                    reason += &format!("; {remedy}");
+                }
+                reason
             } else {
                 "other reasons".to_owned()
             };

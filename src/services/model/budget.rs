@@ -15,7 +15,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use super::cluster::default_cluster;
-use super::facts::was_evicted;
+use super::facts::{TaskFacts, was_evicted};
 use super::filters::{Filter, Requirements};
 pub use super::rollout::policy::budget_limit as limit;
 use super::rollout::policy::{BUDGET_REPLICAS_MAX, changes_resolution_mode, configured_monitor};
@@ -203,10 +203,13 @@ fn global_replicas(
 
 /// Returns true if a task is about to be stopped whatever the budget, as by Docker's drain.
 fn must_leave(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
+    if was_evicted(task) || TaskFacts::is_released(task) {
+        return Ok(true);
+    }
     let node = source.get::<Node>(&task.node_id)?;
     if !node.is_some_and(|node| task::is_drained(&node)) {
-        return Ok(was_evicted(task));
+        return Ok(false);
     }
     let drain = source.get_record::<NodeDrain>(task.node_id.as_str())?;
-    Ok(was_evicted(task) || drain.is_none_or(|drain| drain.force))
+    Ok(drain.is_none_or(|drain| drain.force))
 }

@@ -14,7 +14,7 @@ use crate::services::model::volumes::class::{Affinity, DataUse};
 use crate::services::model::volumes::copy::home_of;
 use crate::services::model::volumes::decision::Home;
 use crate::services::model::volumes::spec::Replica;
-use crate::services::model::volumes::stored;
+use crate::services::model::volumes::{moves, stored};
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The labels of clusters, nodes and services that the previous version knows, without the prefix.
@@ -33,6 +33,14 @@ pub(crate) fn obstacles(view: &ReadTx) -> Result<Vec<String>, StoreError> {
         let subject = format!("service {}", annotations.name);
         found.extend(new_labels(&subject, annotations));
         found.extend(data_obstacles(view, &service)?);
+    }
+    for stored in moves::all(view)? {
+        found.push(format!(
+            "tasks could start on the partial copy of {} on node {}; {}",
+            stored.name(),
+            stored.target_name,
+            Remedy::cancel_move(&stored)
+        ));
     }
     for node in view.find::<Node>(By::All)? {
         let subject = format!("node {}", node_display_name(&node));

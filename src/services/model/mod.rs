@@ -16,6 +16,7 @@ pub mod filters;
 pub(crate) mod finder;
 pub mod history;
 pub(crate) mod masking;
+pub(crate) mod moves;
 pub(crate) mod node_limits;
 pub(crate) mod progress;
 pub mod registries;

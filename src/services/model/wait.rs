@@ -25,7 +25,7 @@ use super::remedy::Remedy;
 use super::rollout::dependencies::{Awaited, State};
 use super::volumes::decision::{Decision, Home};
 use super::volumes::diagnosis::Outage;
-use crate::api::admin::AwaitedVolume;
+use crate::api::admin::{AwaitedVolume, ServiceMove};
 use crate::api::naming::{describe_volumes, node_display_name, short_task_name};
 use crate::api::task::{self, ASSIGNED, NEW, PENDING, READY, RUNNING, is_ready};
 use crate::api::time;
@@ -111,6 +111,8 @@ pub(crate) enum Cause {
     NoHome(Decision),
     /// A volume on a host that stands in for another is not yet known to have its data.
     AwaitedVolume(AwaitedVolume),
+    /// The task's data is being copied to another node, or its node has a partial copy.
+    Move(Box<ServiceMove>),
     /// The node with the task's data has not reported since a restore.
     SilentHome(Arc<Node>),
     ClusterVolume {
@@ -262,6 +264,8 @@ impl Wait {
             Cause::RestartDelay {
                 follows_failure, ..
             } => follows_failure.then_some(STEP_MAX)?,
+            // Doctor reports the move itself, once its command is gone.
+            Cause::Move(_) => return None,
             Cause::OtherReplica(_) | Cause::Cancellation | Cause::Restart | Cause::Start => {
                 return None;
             }
@@ -309,6 +313,7 @@ impl Wait {
             Cause::Home(..)
                 | Cause::NoHome(_)
                 | Cause::Rival(_)
+                | Cause::Move(_)
                 | Cause::AwaitedVolume(_)
                 | Cause::SilentHome(_)
                 | Cause::ClusterVolume { .. }
@@ -327,8 +332,11 @@ impl Wait {
         }
     }
 
-    pub(crate) fn is_for_awaited_volume(&self) -> bool {
-        matches!(self.cause, Cause::AwaitedVolume(_) | Cause::SilentHome(_))
+    pub(crate) fn is_for_unready_data(&self) -> bool {
+        matches!(
+            self.cause,
+            Cause::AwaitedVolume(_) | Cause::SilentHome(_) | Cause::Move(_)
+        )
     }
 
     pub(crate) fn is_for_command(&self) -> bool {
@@ -362,6 +370,7 @@ impl Wait {
             Cause::AwaitedVolume(_) | Cause::SilentHome(_) => {
                 format!("{self}; see `swarmctl doctor`")
             }
+            Cause::Move(_) => self.to_string(),
             _ if self.pending_reason().is_some() => stored.clone(),
             _ => self.to_string(),
         }
@@ -488,6 +497,18 @@ impl fmt::Display for Wait {
                 f,
                 "waits for its data on node {}, which has not answered since the restore",
                 name(node)
+            ),
+            Cause::Move(stored) if stored.is_cancelled => write!(
+                f,
+                "waits because node {} has a partial copy of its data",
+                stored.target_name
+            ),
+            Cause::Move(stored) => write!(
+                f,
+                "waits until the data of {} has moved from node {} to node {}",
+                stored.name(),
+                stored.source_name,
+                stored.target_name
             ),
             Cause::NoHome(decision) => write!(f, "{decision}"),
             Cause::ClusterVolume { volume, why, .. } => {

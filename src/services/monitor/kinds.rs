@@ -192,6 +192,10 @@ pub(super) enum Kind {
     /// [cluster volume](../volumes.md#cluster-volumes).
     #[strum(serialize = "volume_unavailable")]
     ClusterVolumeUnavailable,
+    /// Critical, or a warning if only a partial copy remains. The command of a
+    /// [move](../volumes.md#move-a-database-to-another-host) has been gone for a minute.
+    #[strum(serialize = "volume_unavailable")]
+    MoveUnfinished,
     /// Warning. The last call to create, attach, detach or delete a cluster volume has failed.
     VolumeFailed,
     /// Warning. A cluster volume from Docker's manager has scope `multi` with sharing `none`.
@@ -315,6 +319,10 @@ mod tests {
             Kind::RootKeyUnusable => NoCommand("the operator chooses the state to return to"),
             Kind::MonitoringPortTaken => NoCommand("the operator chooses which port to change"),
             Kind::NotifyFailed => NoCommand("the receiver or its settings must be repaired"),
+            Kind::MoveUnfinished => Run(
+                "tests/engine/moves/faults.rs",
+                "doctor_names_a_move_that_was_left",
+            ),
             Kind::PairingFailed => Run(
                 "tests/engine/disks.rs",
                 "wiped_data_root_starts_empty_once_that_is_accepted",

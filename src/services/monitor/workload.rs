@@ -14,7 +14,7 @@ use prost_types::Timestamp;
 
 use super::data::DataFacts;
 use super::drivers::{self, VolumeFacts};
-use crate::api::admin::{RestoreReport, ScheduleState};
+use crate::api::admin::{RestoreReport, ScheduleState, ServiceMove};
 use crate::api::network::{self, DEFAULT_ADDRESS_POOL};
 use crate::api::release;
 use crate::api::task::{self, COMPLETE, FAILED, REJECTED, REMOVE, RUNNING};
@@ -37,11 +37,11 @@ use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::has_unfinished_update;
 use crate::services::model::rollout::revoked::revoked_secret;
 use crate::services::model::tasks::failures::{CRASH_LOOP_FAILURES, STABLE_AFTER};
-use crate::services::model::volumes::claims;
 use crate::services::model::volumes::class::Affinity;
 use crate::services::model::volumes::diagnosis::Diagnosis;
 use crate::services::model::volumes::homes::Homes;
 use crate::services::model::volumes::loader::{Loader, node_names};
+use crate::services::model::volumes::{claims, moves};
 use crate::services::model::wait::{PendingReason, Wait};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::dispatcher::Duplicate;
@@ -74,6 +74,7 @@ pub(super) struct WorkloadFacts {
     /// The state of a restore. It omits the comparison of the nodes' tasks with the backup.
     pub restore: RestoreReport,
     pub faulty_volumes: Vec<VolumeFacts>,
+    pub moves: Vec<ServiceMove>,
     /// The number of addresses in the default address pools.
     pub pool_size: u64,
     /// The number of addresses in the subnets taken from those pools.
@@ -217,6 +218,7 @@ impl WorkloadFacts {
             now,
             tasks: view.task_totals().clone(),
             faulty_volumes: drivers::faulty_volumes(view)?,
+            moves: moves::all(view)?,
             ..Default::default()
         };
 

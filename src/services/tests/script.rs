@@ -186,7 +186,7 @@ impl World {
             "docker-ps" => return self.docker_ps(),
             "deploy" | "redeploy" | "revert" | "release" | "replace" | "old-record" | "placed"
             | "undeploy" | "volume-rm" | "try-drain" | "find-shares" | "find-claims" | "look"
-            | "accept" | "explain" | "advice" | "check-downgrade" => {
+            | "move" | "accept" | "explain" | "advice" | "check-downgrade" => {
                 return super::volumes::run_command(self, verb, args);
             }
 

@@ -7,14 +7,17 @@ use std::time::Duration;
 use goldenscript::ArgumentConsumer;
 use tonic::{Request, Status};
 
+use crate::api::admin::moved_data::OnTarget;
 use crate::api::admin::nodes_server::Nodes;
 use crate::api::admin::orchestration_server::Orchestration as _;
 use crate::api::admin::restore_server::Restore;
+use crate::api::admin::step_move_request::Step;
 use crate::api::admin::{
     AcceptVolumesRequest, CheckVolumesRequest, DrainNodeRequest, ForgetVolumeRequest, LocalVolume,
     RebalanceRequest, RebalanceResponse, ReleaseVolumeRequest, TransferVolumesRequest, VolumeCheck,
     VolumeCopy, VolumePin,
 };
+use crate::api::admin::{MovedReplica, PlanMoveRequest, ServiceMove, StepMoveRequest};
 use crate::api::roles::Role;
 use crate::api::types::control_server::Control;
 use crate::api::types::update_service_request::Rollback;
@@ -26,14 +29,68 @@ use crate::api::{task, time, warnings};
 use crate::identity::testutil::TestCluster;
 use crate::services::model::downgrade;
 use crate::services::model::volumes::homes::UNUSED_MAX;
-use crate::services::model::volumes::{claims, shares, stored};
+use crate::services::model::volumes::{claims, moves, shares, stored};
 use crate::services::monitor::diagnose_store;
 use crate::services::rpc::control::{ControlOptions, ControlService};
 use crate::services::rpc::explain::Explainer;
 use crate::services::testutil::arguments::take_words;
 use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{World, objects};
-use crate::storage::{By, Record as _, Source as _};
+use crate::storage::{By, Record as _, Source as _, Store};
+
+/// Prints the plan of a move, or takes a step of it as the command `owner`, which copies all data.
+async fn take_step(
+    control: &ControlService,
+    store: &Store,
+    step: &str,
+    [service, node_id]: [&String; 2],
+    owner: String,
+) -> Result<Vec<String>, Status> {
+    let stored = store.view(moves::all).unwrap().pop();
+    let mut plan = stored.unwrap_or_else(|| ServiceMove {
+        replicas: vec![MovedReplica {
+            service: service.clone(),
+            slot: 1,
+        }],
+        target_id: node_id.clone(),
+        ..Default::default()
+    });
+    if let "plan" | "begin" = step {
+        let request = PlanMoveRequest {
+            service: service.clone(),
+            slot: 0,
+            node_id: node_id.clone(),
+        };
+        let response = Nodes::plan_move(control, Request::new(request))
+            .await?
+            .into_inner();
+        plan = response.plan.clone().unwrap_or_default();
+        if step == "plan" {
+            let replicas = plan.replicas.iter().map(MovedReplica::name);
+            let words = replicas.chain(plan.data.into_iter().map(|it| it.name));
+            let line = format!(
+                "{:?} {}",
+                response.action(),
+                Vec::from_iter(words).join(" ")
+            );
+            return Ok(vec![line.trim_end().to_owned()]);
+        }
+    } else {
+        plan.data
+            .iter_mut()
+            .for_each(|it| it.set_on_target(OnTarget::PartialCopy));
+    }
+
+    let request = StepMoveRequest {
+        step: Step::from_str_name(&step.to_uppercase())
+            .expect("a step")
+            .into(),
+        plan: Some(ServiceMove { owner, ..plan }),
+    };
+    Nodes::step_move(control, Request::new(request))
+        .await
+        .map(|_| Vec::new())
+}
 
 /// Runs a script command about volumes. A request prints its warnings or its error, and is followed
 /// by a minute in which the cluster converges.
@@ -74,6 +131,11 @@ pub(super) fn run_command(
             });
             let response = Restore::accept_volumes(&control, request);
             world.runtime.block_on(response).map(|_| Vec::new())
+        }
+        ("move", [step, service, node_id, owner @ ..]) => {
+            let store = world.store.store();
+            let step = take_step(&control, &store, step, [service, node_id], owner.concat());
+            world.runtime.block_on(step)
         }
         ("check-downgrade", []) => return Ok(world.store.view(downgrade::obstacles)?.join("\n")),
         ("explain", [name]) => {

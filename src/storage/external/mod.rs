@@ -16,3 +16,5 @@ pub(crate) mod observation;
 pub(crate) mod share;
 pub mod text;
 pub mod workers;
+
+pub use mount_table::is_network_type;

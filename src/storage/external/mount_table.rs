@@ -33,7 +33,7 @@ const SERVED_TYPES: &[&str] = &["9p", "fuse", "fuseblk", "virtiofs"];
 const FUSE_PREFIX: &str = "fuse.";
 
 /// Returns true for a type of file system that is never local.
-pub(crate) fn is_network_type(fs_type: &str) -> bool {
+pub fn is_network_type(fs_type: &str) -> bool {
     NETWORK_TYPES.contains(&fs_type.strip_prefix(FUSE_PREFIX).unwrap_or(fs_type))
 }
 

@@ -173,6 +173,10 @@ tables! {
         }
     }
 
+    Move(ServiceMove) = "move", "replicas whose data is being copied to another node" {
+        key(replica: &'k str) => hashed_id(&format!("move:{replica}"));
+    }
+
     NetworkKeys(NetworkKeyRotation) = "network-keys",
         "Time of the latest rotation of the network keys" {
         key(_: ()) => "network-key-rotation";

@@ -106,7 +106,7 @@ pub struct CommonArgs {
     read: ReadArgs,
     /// Table: cluster, config, network, node, secret, service, task, volume, awaited-volume,
     /// ca-history, cluster-versions, cluster-volume, credential-version, database-claim, drain,
-    /// drain-status, engine-host, history, join-token, local-volume, network-keys, open-findings,
+    /// drain-status, engine-host, history, join-token, local-volume, move, network-keys, open-findings,
     /// removed-node, replaced-keys, restore, restored-node, root-key, schedule, shared-directories,
     /// updates, volume-device, volume-pin, volumes-with-options or pair. The tables resource and
     /// extension show how records are encoded

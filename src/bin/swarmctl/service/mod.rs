@@ -3,6 +3,7 @@
 pub(super) mod flags;
 mod list;
 mod logs;
+mod moving;
 pub(super) mod rebalance;
 mod updates;
 pub(super) mod wait;
@@ -117,6 +118,15 @@ For --credential-spec and --isolation, use the docker CLI.")]
         after_help = "Examples:\n  swarmctl service rebalance --dry-run\n  swarmctl service rebalance --max-parallel 2\n  swarmctl service rebalance web api"
     )]
     Rebalance(rebalance::RebalanceArgs),
+    /// Move a replica to another node, with its volumes and directories
+    ///
+    /// The replica and the others that share its data are down during the copy. The data goes from
+    /// Engine to Engine through this host, by default over ssh. The old copy stays. If the command is
+    /// killed, run it again.
+    #[command(
+        after_help = "Examples:\n  swarmctl service move shop_db worker-2\n  swarmctl service move etcd.2 worker-2 --target-engine ssh://ops@worker-2"
+    )]
+    Move(moving::Args),
     /// Remove services and their tasks
     #[command(visible_alias = "remove")]
     Rm {
@@ -183,6 +193,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Inspect(args) => inspect_services(context, &args).await,
         Command::Explain { service } => crate::explain::service(context, &service).await,
         Command::Updates { service } => updates::list(context, &service).await,
+        Command::Move(args) => moving::run(context, &args).await,
         Command::Rebalance(args) => rebalance::run(context, &args).await,
         Command::Rm {
             services,

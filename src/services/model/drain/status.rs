@@ -423,7 +423,9 @@ impl Fates<'_> {
             Cause::Dependency(_) => Fate::Moved,
             Cause::RestartDelay { .. } if task::observed_state(successor) >= READY => Fate::Moved,
             Cause::Agent(_) if task::observed_state(successor) > READY => Fate::Moved,
-            Cause::AwaitedVolume(_) | Cause::SilentHome(_) | Cause::Rival(_) => Fate::Staying,
+            Cause::AwaitedVolume(_) | Cause::SilentHome(_) | Cause::Rival(_) | Cause::Move(_) => {
+                Fate::Staying
+            }
             _ => Fate::Moving,
         };
         Ok((fate, wait.to_string()))

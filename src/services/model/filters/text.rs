@@ -170,6 +170,13 @@ fn rejected_node(example: &ExampleNode) -> RejectedNode {
     }
 }
 
+/// Returns the node label, as `KEY=VALUE`, that a constraint asks for.
+pub(crate) fn required_label(constraint: &str) -> Option<String> {
+    let (key, value) = constraint.split_once("==")?;
+    let key = key.trim().strip_prefix("node.labels.")?;
+    Some(format!("{key}={}", value.trim()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

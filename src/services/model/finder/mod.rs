@@ -194,6 +194,7 @@ impl<'a> Waits<'a> {
             let mut volumes = self.volumes.borrow_mut();
             volumes.load_host(&home.node_id, &home.hostname)?;
             let homes = volumes.homes();
+            remedies.extend(diagnosis::move_away(homes, &service, task, home));
             let is_lost = old.is_none() && !diagnosis::is_under_maintenance(homes, home);
             remedies.extend(diagnosis::leave(homes, editable, task, home, is_lost));
         }
@@ -662,6 +663,7 @@ fn remedies(cause: &Cause, service: &Service, task: &Task) -> Vec<Remedy> {
             with: Report::Ps,
             then: Retry::Restart,
         }],
+        Cause::Move(stored) => Remedy::end_move(stored),
         Cause::Rival(rival) => vec![Remedy::separate(task, rival)],
         Cause::SilentHome(node) => {
             let node = NodeRef::from(&**node);

@@ -150,10 +150,7 @@ fn remedy(group: &RejectionGroup, spec: &TaskSpec, only: Option<&Node>) -> Optio
         },
         Reason::Constraint(position) => {
             let constraint = text::constraint(spec, *position).to_owned();
-            if let Some((key, value)) = constraint.split_once("==")
-                && let Some(key) = key.trim().strip_prefix("node.labels.")
-            {
-                let label = format!("{key}={}", value.trim());
+            if let Some(label) = text::required_label(&constraint) {
                 return Some(Remedy::LabelNode { id: node.id, label });
             }
             match unknown_key_warning(&constraint) {

@@ -32,7 +32,8 @@ use crate::storage::{AnyObject, ReadTx, Source, StoreError};
 use row::Part;
 
 pub(crate) use record::{
-    ClusterEvent, SpecPart, append, changed_parts, record, record_event, record_rollback, retain,
+    ClusterEvent, SpecPart, append, changed_parts, record, record_event, record_operation,
+    record_rollback, retain,
 };
 pub use row::{Row, Verb};
 pub(crate) use settings::{Settings, is_confidential};

@@ -181,14 +181,23 @@ pub(crate) fn record_event(
         return Ok(());
     };
 
-    let cluster = AnyObject::Cluster(cluster);
+    record_operation(tx, &AnyObject::Cluster(cluster), event.to_string(), actor)
+}
+
+/// Records an operation that leaves an object's spec unchanged, as an update of that object.
+pub(crate) fn record_operation(
+    tx: &mut Tx,
+    object: &AnyObject,
+    summary: String,
+    actor: Option<Actor>,
+) -> Result<(), StoreError> {
     let record = HistoryRecord {
         verb: Verb::Update.to_string(),
         actor,
-        summary: event.to_string(),
-        ..describe(&cluster, |id| tx.get(id))?
+        summary,
+        ..describe(object, |id| tx.get(id))?
     };
-    record_existing(tx, &record.kind, &record.name, &cluster)?;
+    record_existing(tx, &record.kind, &record.name, object)?;
     append(tx, record)
 }
 

@@ -10,6 +10,7 @@ mod tasks;
 
 use std::fmt;
 
+use crate::api::admin::ServiceMove;
 use crate::api::labels::AFFINITY_LABEL;
 use crate::api::naming::{is_unprintable, node_display_name};
 use crate::api::pair::stale_mount_command;
@@ -112,6 +113,20 @@ pub enum Remedy {
         volumes: Vec<String>,
         from: NodeRef,
         to: NodeRef,
+    },
+    /// Move a replica, such as `db.1`, and its data to a node of the operator's choice.
+    Move {
+        replica: String,
+    },
+    /// Go on with an interrupted move to `node`.
+    FinishMove {
+        replica: String,
+        node: NodeRef,
+    },
+    /// Give up a move from `node`, and remove its partial copy.
+    CancelMove {
+        replica: String,
+        node: NodeRef,
     },
     /// Make a service's tasks run only on the node that has their local volumes.
     Require {
@@ -298,6 +313,30 @@ impl Remedy {
         }
     }
 
+    pub fn cancel_move(stored: &ServiceMove) -> Remedy {
+        Remedy::CancelMove {
+            replica: stored.name(),
+            node: NodeRef {
+                id: stored.source_id.clone(),
+                name: stored.source_name.clone(),
+            },
+        }
+    }
+
+    /// Returns the two ways to end a move, beginning with the one that its command last took.
+    pub(crate) fn end_move(stored: &ServiceMove) -> Vec<Remedy> {
+        let finish = Remedy::FinishMove {
+            replica: stored.name(),
+            node: NodeRef {
+                id: stored.target_id.clone(),
+                name: stored.target_name.clone(),
+            },
+        };
+        let mut remedies = vec![finish, Remedy::cancel_move(stored)];
+        remedies.rotate_left(stored.is_cancelled.into());
+        remedies
+    }
+
     /// Returns the remedies for a network that is short of addresses, of which `down_workers` are
     /// held by workers that are down. A node keeps its addresses until it is removed, since it may
     /// still be running. Workers that an autoscaler has deleted can thus fill the ingress network.
@@ -396,6 +435,19 @@ impl Remedy {
                 from.name,
                 names.word(&from.id),
                 shell_words(volumes)
+            ),
+            Remedy::Move { replica } => {
+                format!("to move it with its data, run `swarmctl service move {replica} NODE`")
+            }
+            Remedy::FinishMove { replica, node } => format!(
+                "to finish the move to node {}, run `swarmctl service move {replica} {}`",
+                node.name,
+                names.word(&node.id)
+            ),
+            Remedy::CancelMove { replica, node } => format!(
+                "to stay on node {} and remove the partial copy, run `swarmctl service move {replica} {}`",
+                node.name,
+                names.word(&node.id)
             ),
             Remedy::Require { service } => format!(
                 "run `swarmctl service update --label-add {AFFINITY_LABEL}=require {service}`, and \
@@ -658,6 +710,13 @@ impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text(&NodeNames::default()))
     }
+}
+
+/// Returns the command that removes a volume from its Engine, where the containers of ended tasks still
+/// use it.
+pub fn volume_removal(name: &str) -> String {
+    let name = shell_word(name);
+    format!("docker ps -aqf volume={name} | xargs -r docker rm; docker volume rm {name}")
 }
 
 fn shell_words(words: &[String]) -> String {

@@ -89,7 +89,8 @@
 //!
 //! **A task that mounts an [awaited volume](super::volumes::awaited) is deferred,** and the rules from
 //! 6 on wait for that volume. After a restore on a new host, a database thus gets no container until
-//! its files have been copied, and does not move to another node either.
+//! its files have been copied, and does not move to another node either. The same holds
+//! while its data is [being copied](super::volumes::moves) to another node.
 //!
 //! **A task whose preparation has met an error goes no further than rule 5.** If the error lasts, the
 //! task is [abandoned](super::tasks::preparation), and rule 4 applies once its node has reported.

@@ -297,7 +297,7 @@ fn next_for_task(
     }
 
     // After a restore, wait until the task's volumes are known to have their data.
-    if let Some(wait) = start::awaited_volume(source, task)? {
+    if let Some(wait) = start::unready_data(source, task)? {
         return Ok(wait);
     }
 

@@ -16,7 +16,7 @@ use crate::services::model::tasks::failures::inherit_one_shot;
 use crate::services::model::tasks::lifecycle::TaskFactory;
 use crate::services::model::tasks::preparation;
 use crate::services::model::volumes::tasks::silent_home;
-use crate::services::model::volumes::{awaited, claims};
+use crate::services::model::volumes::{awaited, claims, moves};
 use crate::services::model::wait::Cause;
 use crate::services::model::{release, rollout};
 use crate::storage::{Source, StoreError};
@@ -53,13 +53,13 @@ pub(super) fn failed_preparation(
     )))
 }
 
-/// Returns a wait if, after a restore, the task's volume is not yet known to have its data, or the
-/// node with that data has not reported.
-pub(super) fn awaited_volume(
-    source: &impl Source,
-    task: &Task,
-) -> Result<Option<Step>, StoreError> {
-    let cause = if let Some(volume) = awaited::of_task(source, task)? {
+/// Returns a wait if the task's data is being moved. Likewise if, after a restore, its volume is not
+/// yet known to have its data, or the node with that data has not reported.
+pub(super) fn unready_data(source: &impl Source, task: &Task) -> Result<Option<Step>, StoreError> {
+    let may_get = |node_id: &str| awaited::may_belong_on(source, task, node_id);
+    let cause = if let Some(stored) = moves::blocking(source, task, may_get)? {
+        Cause::Move(stored.into())
+    } else if let Some(volume) = awaited::of_task(source, task)? {
         Cause::AwaitedVolume(volume)
     } else if let Some(node) = silent_home(source, task)? {
         Cause::SilentHome(node)
@@ -75,7 +75,7 @@ pub(super) fn awaited_volume(
 pub(super) fn defer_for_volumes(source: &impl Source, mut changes: Vec<Change>) -> Changes {
     for change in &mut changes {
         if let Change::Create(task) = change
-            && awaited_volume(source, task)?.is_some()
+            && unready_data(source, task)?.is_some()
         {
             task.desired_state = READY;
             TaskFacts::edit(task, |facts| facts.is_deferred = true);
@@ -145,8 +145,10 @@ pub(super) fn obstacle(
         return predecessors::wait(source, task, &awaited).map(Some);
     }
 
-    // Only its node decides which files a database has.
-    if !task::is_placed(task) && claims::is_exclusive(source, task)? {
+    // Only its node decides which files a database has, and whether a task would get a partial copy.
+    if !task::is_placed(task)
+        && (claims::is_exclusive(source, task)? || !moves::concerning(source, task)?.is_empty())
+    {
         return Ok(Some(Step::wait(task, None, Wake::on([task]))));
     }
 
@@ -194,7 +196,7 @@ pub(super) fn fill(
 
     // A task that has anything to wait for is only prepared now, and is started later.
     if task.desired_state == READY
-        || awaited_volume(source, &task)?.is_some()
+        || unready_data(source, &task)?.is_some()
         || precondition(source, slot, &task, None, input)?.is_some()
         || obstacle(source, slot, &task)?.is_some()
     {

@@ -218,7 +218,11 @@ fn unstarted_replica(task: &Task) -> Option<Replica> {
 
 /// Returns true if the task has its data on the node, or could be placed there. A database on a
 /// surviving worker does not wait just because its volume has the same name.
-fn may_belong_on(source: &impl Source, task: &Task, node_id: &str) -> Result<bool, StoreError> {
+pub(crate) fn may_belong_on(
+    source: &impl Source,
+    task: &Task,
+    node_id: &str,
+) -> Result<bool, StoreError> {
     if !task.node_id.is_empty() {
         return Ok(task.node_id == node_id);
     }

@@ -35,6 +35,8 @@ pub(crate) enum Role {
     /// Data that the replica has left behind because an operator constrained it to another node, or
     /// replaced the node.
     LeftByPin,
+    /// Data that `swarmctl service move` has copied to another node. No pin leads back to it.
+    LeftByMove,
 }
 
 /// The time at which a node's copy of a volume became the one in use. Earlier times sort first.
@@ -64,8 +66,9 @@ impl DataCopy {
         self.role == Role::Hint
     }
 
-    pub(super) fn is_left_by_pin(&self) -> bool {
-        self.role == Role::LeftByPin
+    /// Returns true if an operator has asked the replica to leave this copy.
+    pub(super) fn is_left_on_request(&self) -> bool {
+        matches!(self.role, Role::LeftByPin | Role::LeftByMove)
     }
 }
 
@@ -74,10 +77,19 @@ pub(crate) fn home_of(copies: &[DataCopy]) -> Option<&DataCopy> {
     copies.first().filter(|copy| !copy.is_hint())
 }
 
+impl VolumeCopy {
+    /// Returns true if this is the current copy of its service, and ties the replica to its node.
+    pub fn is_home(&self) -> bool {
+        !self.left_behind && !self.is_hint
+    }
+}
+
 impl From<VolumeCopy> for DataCopy {
     fn from(stored: VolumeCopy) -> DataCopy {
         let role = if stored.is_hint {
             Role::Hint
+        } else if stored.left_by_pin && stored.left_by_move {
+            Role::LeftByMove
         } else if stored.left_by_pin {
             Role::LeftByPin
         } else if stored.left_behind {
@@ -111,6 +123,7 @@ impl From<VolumeCopy> for DataCopy {
 
 impl From<DataCopy> for VolumeCopy {
     fn from(copy: DataCopy) -> VolumeCopy {
+        let left_by_pin = copy.is_left_on_request();
         let first_task = copy.first_task.unwrap_or_default();
         VolumeCopy {
             service: copy.service,
@@ -120,8 +133,9 @@ impl From<DataCopy> for VolumeCopy {
             is_one_off: copy.is_one_off,
             is_hint: copy.role == Role::Hint,
             is_tentative: copy.role == Role::TentativeHome,
-            left_behind: matches!(copy.role, Role::Left | Role::LeftByPin),
-            left_by_pin: copy.role == Role::LeftByPin,
+            left_behind: left_by_pin || copy.role == Role::Left,
+            left_by_pin,
+            left_by_move: copy.role == Role::LeftByMove,
             since: match copy.since {
                 Since::Retired => 0,
                 Since::Unknown => 1,

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::class::Affinity;
-use super::copy::{DataCopy, Since};
+use super::copy::{DataCopy, Role, Since};
 use super::spec::{Policy, Replica, Scale};
 use crate::api::admin::VolumePin;
 use crate::api::naming::{describe_volumes, is_directory};
@@ -198,7 +198,7 @@ fn decide_for_replica(facts: &Facts<'_>, neighbors: impl Fn() -> Vec<Neighbor>) 
     if own.is_empty() {
         return decide_without_home(facts, &neighbors());
     }
-    if let Some(pinned) = follow_pin(facts.pin, &own) {
+    if let Some(pinned) = follow_pin(facts.pin_to_follow(), &own) {
         return pinned;
     }
 
@@ -269,6 +269,15 @@ fn outdated_input(
 }
 
 impl Facts<'_> {
+    /// Returns the pin, unless it leads back to data that a move has made outdated. A rollback, or a
+    /// stack file that still names the old host, must not undo all writes since that move.
+    pub(super) fn pin_to_follow(&self) -> Option<&VolumePin> {
+        let mut copies = self.copies.iter().flat_map(|(_, copies)| copies.iter());
+        self.pin.filter(|pin| {
+            !copies.any(|copy| copy.role == Role::LeftByMove && copy.node_id == pin.node_id)
+        })
+    }
+
     fn current_copies(&self) -> impl Iterator<Item = (&str, &DataCopy)> {
         self.copies
             .iter()

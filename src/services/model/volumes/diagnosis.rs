@@ -5,8 +5,9 @@ use super::decision::{Decision, Home};
 use super::homes::{Homes, LeftData, MissedData};
 use super::pin::admits;
 use super::spec::{Replica, names_node};
+use super::stored;
 use crate::api::constraint::Constraint;
-use crate::api::naming::is_directory;
+use crate::api::naming::{is_directory, short_task_name};
 use crate::api::task;
 use crate::api::types::{Node, Service, ServiceSpec, Task};
 use crate::services::model::remedy::{NodeRef, Remedy};
@@ -157,6 +158,23 @@ pub(crate) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
 
+/// Returns the move of a replica that cannot run on its `home`, if the data there can be read.
+pub(crate) fn move_away(
+    homes: &Homes,
+    service: &Service,
+    task: &Task,
+    home: &Home,
+) -> Option<Remedy> {
+    homes
+        .nodes()
+        .get(&home.node_id)
+        .filter(|node| task::is_ready(node))?;
+    let is_own = home.service == service.spec().annotations().name;
+    (is_own && task::is_replicated(service)).then(|| Remedy::Move {
+        replica: short_task_name(task),
+    })
+}
+
 /// Returns true if the operator has already said where a service runs, with a label or a pin.
 fn has_chosen(spec: &ServiceSpec) -> bool {
     Affinity::labelled(spec).is_some() || names_node(spec.task())
@@ -182,12 +200,19 @@ pub(crate) fn use_copy(
         return Ok(Vec::new());
     }
 
+    // No pin leads back to a copy that a move has left.
+    let copies = stored::of_service(view, name)?
+        .into_iter()
+        .flat_map(|it| it.copies);
+    let outdated = copies.filter(|it| it.left_by_move && it.service == *name);
+    let outdated_ids = Vec::from_iter(outdated.map(|it| it.node_id));
+
     // Adding a constraint that the service already has would change nothing.
     let mut nodes = view.find::<Node>(By::All)?;
     nodes.retain(|node| {
         let is_active = task::is_ready(node) && !task::is_drained(node) && !task::is_paused(node);
         let is_pinned = constraints.contains(&format!("node.id=={}", node.id));
-        is_active && !is_pinned && admits(constraints, node)
+        is_active && !is_pinned && !outdated_ids.contains(&node.id) && admits(constraints, node)
     });
 
     let mut targets = Vec::from_iter(nodes.iter().map(|node| Some(NodeRef::from(&**node))));

@@ -18,6 +18,7 @@
 //! - `homes`: an in-memory index of the records and tasks, for the scheduler and for reports.
 //! - `loader`: the part of that index which a report needs.
 //! - `awaited`: the volumes whose data must be confirmed on a host that stands in for another.
+//! - `moves`: the tasks that wait while data is copied to another node.
 //! - `options`: the guard against a driver or options that an Engine ignores.
 //! - `diagnosis`: the texts and remedies for a task that is separated from its data.
 //! - `maintenance`: background maintenance of the records, which the scheduler runs.
@@ -31,6 +32,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod homes;
 pub(crate) mod loader;
 pub(crate) mod maintenance;
+pub(crate) mod moves;
 pub(crate) mod options;
 pub(crate) mod pin;
 pub mod shares;

@@ -136,12 +136,7 @@ impl Replica {
 
     /// Returns the volumes that a task mounts, if any, even if its service is global.
     pub(crate) fn of_any_task(task: &Task) -> Option<Replica> {
-        let scope = Scope {
-            service_id: &task.service_id,
-            service: task.service_annotations(),
-            slot: Some(task.slot).filter(|slot| *slot != 0 || task.job_iteration.is_some()),
-        };
-        Replica::new(scope, task.spec())
+        Replica::new(Scope::of_task(task), task.spec())
     }
 
     /// Returns the volumes that replica number `slot` mounts under the service's current spec.

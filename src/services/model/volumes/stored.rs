@@ -89,7 +89,7 @@ pub(crate) fn set_copies(
     // behind.
     for (age, copy) in copies.iter_mut().enumerate() {
         copy.role = match (age, copy.role) {
-            (0, Role::Left | Role::LeftByPin) => Role::Home,
+            (0, Role::Left | Role::LeftByPin | Role::LeftByMove) => Role::Home,
             (1.., Role::Home | Role::TentativeHome) => Role::Left,
             (_, role) => role,
         };

@@ -13,7 +13,7 @@ use super::class::{Affinity, Place};
 use super::copy::{DataCopy, FirstTask, Role, Since, home_of};
 use super::decision::{Decision, Facts, decide};
 use super::spec::{Policy, Replica, Scale};
-use super::{claims, pin, stored};
+use super::{claims, moves, pin, stored};
 use crate::api::admin::{AwaitedVolume, LocalVolume, RestoredNode, VolumeDevice, VolumePin};
 use crate::api::naming::{is_directory, node_display_name};
 use crate::api::task::{self, FAILED, ORPHANED, REJECTED, RUNNING, SHUTDOWN};
@@ -165,7 +165,7 @@ pub(crate) fn before_edit(tx: &mut Tx, old: &Task, new: &Task) -> Result<Verdict
 }
 
 fn before_start(tx: &mut Tx, task: &Task) -> Result<Verdict, StoreError> {
-    if TaskFacts::is_released(task) {
+    if TaskFacts::is_released(task) || moves::blocking(&*tx, task, |_| Ok(true))?.is_some() {
         return Ok(Verdict::Refuse);
     }
     let Some(slot) = Slot::read(&*tx, task)? else {
@@ -425,7 +425,7 @@ pub(crate) fn before_new_spec(
     for mut volume in stored::of_service(&*tx, &pin.service)? {
         let mut copies = stored::copies_of(&volume, &pin.service);
         let has_moved = matches!(copies.as_slice(), [new, old, ..]
-            if new.role == Role::TentativeHome && new.node_id == pin.node_id && old.is_left_by_pin());
+            if new.role == Role::TentativeHome && new.node_id == pin.node_id && old.is_left_on_request());
         if !has_moved {
             continue;
         }

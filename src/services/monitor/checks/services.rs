@@ -1,7 +1,7 @@
 //! Checks of each service: its waiting and failing tasks, data, updates and schedule.
 
 use super::{Checks, MINUTE, critical_if, format_duration};
-use crate::api::admin::RestorePhase;
+use crate::api::admin::{RestorePhase, ServiceMove};
 use crate::api::findings::Severity::{Critical, Note, Warning};
 use crate::api::naming::{node_display_name, short_task_name};
 use crate::api::release;
@@ -9,6 +9,7 @@ use crate::api::task::has_failed;
 use crate::api::time::{self, rfc3339_secs};
 use crate::api::types::TaskState;
 use crate::services::model::facts::AllocationFailure;
+use crate::services::model::moves;
 use crate::services::model::remedy::{Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::rollout::policy::Policy;
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
@@ -41,6 +42,32 @@ pub(super) fn check_services(checks: &mut Checks<'_>) {
         check_schedule(checks, service);
         check_dependencies(checks, service);
     }
+    for stored in &workload.moves {
+        if moves::is_abandoned(stored, workload.now) {
+            report_move(checks, stored);
+        }
+    }
+}
+
+fn report_move(checks: &mut Checks<'_>, stored: &ServiceMove) {
+    let outcome = if stored.is_cancelled {
+        "was cancelled, and has left a partial copy there"
+    } else {
+        "was interrupted, and keeps its replicas stopped"
+    };
+    let message = format!(
+        "the move of {} to node {} {outcome}",
+        stored.name(),
+        stored.target_name
+    );
+    let severity = critical_if(!stored.is_cancelled);
+    checks.add(
+        Kind::MoveUnfinished,
+        severity,
+        stored.service(),
+        message,
+        Remedy::end_move(stored),
+    );
 }
 
 fn check_data(checks: &mut Checks<'_>, service: &ServiceFacts) {

@@ -317,7 +317,7 @@ fn with_wait(
 ) -> ControlResult<Task> {
     if may_hide_wait(tx, &task, now)?
         && let Some(wait) = waits.of(&task)?
-        && (wait.is_overdue() || wait.is_for_label())
+        && (wait.is_overdue() || wait.is_for_label() || wait.is_for_unready_data())
     {
         return Ok(with_error(Task::clone(&task), wait.error()));
     }

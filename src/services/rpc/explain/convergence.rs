@@ -60,7 +60,7 @@ pub(super) fn assess(
         (Some(task), _) => context.waits.of(task)?,
         (None, Some(task)) => {
             let wait = context.waits.of(task)?;
-            wait.filter(|wait| wait.is_for_label() || wait.is_for_awaited_volume())
+            wait.filter(|wait| wait.is_for_label() || wait.is_for_unready_data())
         }
         (None, None) => None,
     };
@@ -99,7 +99,7 @@ fn choose_phase(
     has_wrong_count: bool,
 ) -> Phase {
     // A wait that only the operator can end comes first.
-    if wait.is_some_and(|wait| wait.lacks_dependency() || wait.is_for_awaited_volume()) {
+    if wait.is_some_and(|wait| wait.lacks_dependency() || wait.is_for_unready_data()) {
         return Phase::Blocked;
     }
 

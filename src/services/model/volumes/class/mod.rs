@@ -121,6 +121,13 @@ impl<'a> DataMount<'a> {
         self.source == Source::Volume("") && device_of(self.mount).is_empty()
     }
 
+    /// Returns the name of a volume with `o: bind`, whose source is a directory.
+    pub(crate) fn bound_as(&self) -> Option<Source<'a>> {
+        let is_bound =
+            self.mount.r#type() == MountType::Volume && matches!(self.source, Source::Directory(_));
+        is_bound.then_some(Source::Volume(&self.mount.source))
+    }
+
     pub(crate) fn is_cluster_volume(&self) -> bool {
         self.mount.r#type() == MountType::Cluster
     }
@@ -129,6 +136,11 @@ impl<'a> DataMount<'a> {
     pub(crate) fn is_per_slot(&self) -> bool {
         self.source.text().contains(".Slot")
     }
+}
+
+/// Returns true for a path such as `/`, `/var/lib/docker` or `/var/log`, whose files are the host's own.
+pub fn holds_host_files(path: &Path) -> bool {
+    paths::holds_no_data(&paths::clean(path), Path::new("/"))
 }
 
 fn directory<'a>(path: &'a str, target: &str) -> Option<(Source<'a>, Place)> {

@@ -5,7 +5,7 @@
 
 use super::paths::clean;
 use crate::api::template::{Context, Expander};
-use crate::api::types::Annotations;
+use crate::api::types::{Annotations, Service, Task};
 
 /// Maximum length of a volume's name, which becomes the name of a directory on its node.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
@@ -73,6 +73,22 @@ pub(crate) struct Scope<'a> {
 }
 
 impl Scope<'_> {
+    pub(crate) fn of_service(service: &Service, slot: u64) -> Scope<'_> {
+        Scope {
+            service_id: &service.id,
+            service: service.spec().annotations(),
+            slot: Some(slot),
+        }
+    }
+
+    pub(crate) fn of_task(task: &Task) -> Scope<'_> {
+        Scope {
+            service_id: &task.service_id,
+            service: task.service_annotations(),
+            slot: Some(task.slot).filter(|slot| *slot != 0 || task.job_iteration.is_some()),
+        }
+    }
+
     /// Returns the name under which each source is recorded. A name beyond [`WORK_MAX`], which
     /// Docker may have stored, is `None`.
     pub(crate) fn names(self, sources: &[Source<'_>]) -> Vec<Option<String>> {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::{Entry, FOLLOWED_SLOTS_MAX, Homes, User};
 use crate::api::naming::is_directory;
 use crate::services::model::volumes::class::Affinity;
-use crate::services::model::volumes::copy::{DataCopy, Since};
-use crate::services::model::volumes::decision::{Facts, Home, by_node};
+use crate::services::model::volumes::copy::{DataCopy, Role, Since};
+use crate::services::model::volumes::decision::{Home, by_node};
 use crate::services::model::volumes::spec::{Policy, Replica, Scale};
 
 /// The data that a running task has left on another node.
@@ -62,7 +62,9 @@ impl Writers<'_> {
         let left = self.left.get(node_id);
         // If the writing task left this node without an operator asking for that, the reading task
         // has the better copy of the data, and it is the writer that gets reported.
-        if self.node_ids.contains(node_id) || left.is_some_and(|(copy, _)| !copy.is_left_by_pin()) {
+        if self.node_ids.contains(node_id)
+            || left.is_some_and(|(copy, _)| !copy.is_left_on_request())
+        {
             return None;
         }
 
@@ -110,16 +112,15 @@ impl Homes {
     /// Returns the data that a replica leaves behind because its service was pinned to another node
     /// at `version`. The result is the same just before and just after the move.
     pub(crate) fn left_by_pin(&self, replica: &Replica, version: u64) -> Vec<Home> {
-        let Some(Facts {
-            copies,
-            pin: Some(pin),
-            ..
-        }) = self.facts(replica)
+        let facts = self.facts(replica);
+        let Some((facts, pin)) = facts
+            .as_ref()
+            .and_then(|it| Some((it, it.pin_to_follow()?)))
         else {
             return Vec::new();
         };
 
-        let left = copies.iter().filter_map(|(volume, copies)| {
+        let left = facts.copies.iter().filter_map(|(volume, copies)| {
             let copy = copies
                 .iter()
                 .find(|copy| copy.since <= Since::Version(version))?;
@@ -134,7 +135,7 @@ impl Homes {
     pub(crate) fn home_before_pin(&self, replica: &Replica) -> Option<Home> {
         let facts = self.facts(replica)?;
         facts.copies.iter().find_map(|(volume, copies)| {
-            let copy = copies.get(1).filter(|copy| copy.is_left_by_pin())?;
+            let copy = copies.get(1).filter(|copy| copy.role == Role::LeftByPin)?;
             let has_node = self.nodes.contains_key(&copy.node_id);
             has_node.then(|| Home::new(volume, copy))
         })
@@ -159,7 +160,7 @@ impl Homes {
                         .iter()
                         .skip(1)
                         .filter(move |copy| {
-                            copy.node_id != *node_id && copy.is_left_by_pin() == by_pin
+                            copy.node_id != *node_id && copy.is_left_on_request() == by_pin
                         })
                         .map(move |copy| Home::new(volume, copy))
                 });

@@ -9,6 +9,7 @@ pub(super) mod awaited_volumes;
 mod cluster_volumes;
 mod drains;
 pub(super) mod gc;
+mod moves;
 mod pairs;
 pub(super) mod removed;
 mod volumes;

@@ -395,9 +395,11 @@ impl Nodes for ControlService {
         _request: Request<ListLocalVolumesRequest>,
     ) -> Result<Response<ListLocalVolumesResponse>, Status> {
         let read = |tx: &ReadTx| {
+            let devices = tx.find_records(Query::<VolumeDevice>::all())?;
             Ok(ListLocalVolumesResponse {
                 volumes: stored::list(tx, Query::all(), |_| true)?,
                 cluster_volumes: super::cluster_volumes::list(tx)?,
+                volumes_with_device: devices.into_iter().map(|it| it.record.name).collect(),
             })
         };
         Ok(self.list(read).await?)
@@ -418,6 +420,23 @@ impl Nodes for ControlService {
     ) -> Result<Response<ForgetVolumeResponse>, Status> {
         super::volumes::forget(self, request.into_inner()).await?;
         Ok(Response::new(ForgetVolumeResponse {}))
+    }
+
+    async fn plan_move(
+        &self,
+        request: Request<PlanMoveRequest>,
+    ) -> Result<Response<PlanMoveResponse>, Status> {
+        let response = super::moves::plan(self, request.into_inner()).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn step_move(
+        &self,
+        request: Request<StepMoveRequest>,
+    ) -> Result<Response<StepMoveResponse>, Status> {
+        let control = self.acting_for(&request)?;
+        let result = super::moves::step(&control, request.into_inner()).await;
+        control.finish("step_move", result.map(Response::new))
     }
 
     async fn transfer_volumes(

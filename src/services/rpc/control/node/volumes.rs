@@ -13,6 +13,8 @@ use crate::api::pair;
 use crate::api::task::{self, ASSIGNED, COMPLETE, RUNNING};
 use crate::api::types::{Node, Service, Task};
 use crate::services::model::facts::TaskFacts;
+use crate::services::model::moves;
+use crate::services::model::remedy::Remedy;
 use crate::services::model::volumes::copy::{DataCopy, Role, Since};
 use crate::services::model::volumes::loader::ByVolume;
 use crate::services::model::volumes::spec::Replica;
@@ -81,6 +83,14 @@ async fn release_local(
     // Check for users within the write transaction, since a task may have started after the search.
     let released = edit_all(control, keys, move |tx, volume, copy| {
         let is_released = matches(volume, copy) && !is_in_use(tx, volume, copy)?;
+        if is_released && let Some(stored) = moves::copying(tx, &volume.name, &copy.node_id)? {
+            return Err(ControlError::precondition(format!(
+                "cannot release {}: it is being moved to node {}; {}",
+                describe_volumes(&[&volume.name]),
+                stored.target_name,
+                Remedy::cancel_move(&stored)
+            )));
+        }
         Ok(if is_released {
             Edit::Release
         } else {
