@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::class::names::{Scope, Source as Name};
+use super::class::names::{NAME_BYTES_MAX, Scope, Source as Name};
 use super::class::{Affinity, DataMount, Place, device_of};
 use super::copy::home_of;
 use super::decision::Home;
@@ -21,6 +21,7 @@ use crate::api::admin::{LocalVolume, VolumeCopy, VolumeDevice};
 use crate::api::naming::is_directory;
 use crate::api::task;
 use crate::api::types::{Mount, Service, ServiceSpec, mount};
+use crate::services::model::remedy::volume_removal;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::records::hashed_id;
 use crate::storage::{Query, Source, StoreError, Tx};
@@ -55,19 +56,26 @@ pub(crate) fn obstacle(
             Found::Other(home) => format!(
                 "its data is in {home}, whose Engine would ignore the change, so a task on another \
                  node would start empty; give the volume a new name and copy the data there, or scale \
-                 its services to 0, run `docker ps -aqf volume={volume} | xargs -r docker rm; docker \
-                 volume rm {volume}` on that node, and then `swarmctl volume release --node {} {}`",
+                 its services to 0, run `{}` on that node, and then `swarmctl volume release --node {} {}`",
+                volume_removal(
+                    home.volumes
+                        .iter()
+                        .find(|it| !is_directory(it))
+                        .map_or(name, |it| it)
+                ),
                 home.node_id,
                 shell_word(&home.volumes.concat()),
-                volume = shell_word(home.volumes.iter().find(|it| !is_directory(it)).map_or(name, |it| it)),
             ),
-            Found::Nothing if old.is_none() => continue,
+            Found::Nothing if old.is_none() && !had_other_device(source, new)? => continue,
             // The records show each node that has a local volume, so its old device is gone.
             Found::Nothing if old.is_some_and(is_local) && is_recorded => continue,
-            Found::Nothing => "a node that has the volume would ignore the change, so tasks on different \
-                nodes would use different files; give the volume a new name, or remove the service, \
-                remove the volume on each node, and deploy again"
-                .to_owned(),
+            Found::Nothing => format!(
+                "a node that has the volume would ignore the change, so tasks on different nodes would \
+                 use different files; give the volume a new name, or remove its services, run `{}` on \
+                 each node, and then `swarmctl volume release {}`",
+                volume_removal(name),
+                shell_word(name)
+            ),
         };
         return Ok(Some(format!(
             "cannot give volume {name:.255} another driver, type, device or address in service {}: {remedy}",
@@ -75,6 +83,32 @@ pub(crate) fn obstacle(
         )));
     }
     Ok(None)
+}
+
+/// Returns true if a service has mounted this volume from another share or plugin. No record says which
+/// nodes have created it, and they keep it after `docker stack rm`.
+fn had_other_device(source: &impl Source, new: &Mount) -> Result<bool, StoreError> {
+    let earlier = source.get_record::<VolumeDevice>(&new.source)?;
+    Ok(earlier.is_some_and(|it| !it.is_local && it.digest != hashed_id(&device_of(new))))
+}
+
+/// Records the devices of a spec's volumes on shares and of plugins, until `volume release` forgets them.
+pub(crate) fn record_devices(tx: &mut Tx, spec: &ServiceSpec) -> Result<(), StoreError> {
+    for (name, mount) in named_volumes(spec).into_iter().take(VOLUMES_PER_TASK_MAX) {
+        let place = DataMount::of(mount).map(|it| it.place);
+        if !matches!(place, Some(Place::Shared | Place::Managed)) || name.len() > NAME_BYTES_MAX {
+            continue;
+        }
+        let record = VolumeDevice {
+            name: name.to_owned(),
+            digest: hashed_id(&device_of(mount)),
+            is_local: false,
+        };
+        if tx.get_record::<VolumeDevice>(name)?.as_ref() != Some(&record) {
+            tx.put_record(&record, name)?;
+        }
+    }
+    Ok(())
 }
 
 /// The result of the search for a node whose Engine has a volume.
@@ -97,7 +131,7 @@ fn find_copy(
     let path = old.and_then(DataMount::of).map(|it| it.source);
     let place = path.unwrap_or(Name::Volume(&new.source));
     let slots = 0..=task::replicas(service).clamp(1, SLOTS_MAX);
-    let names = slots.flat_map(|slot| scope(service, slot).names(&[place]));
+    let names = slots.flat_map(|slot| Scope::of_service(service, slot).names(&[place]));
 
     let mut found = Found::Nothing;
     for name in names.flatten().collect::<BTreeSet<String>>() {
@@ -124,14 +158,6 @@ fn is_local(mount: &Mount) -> bool {
     DataMount::of(mount).is_some_and(|it| it.place == Place::Local)
 }
 
-fn scope(service: &Service, slot: u64) -> Scope<'_> {
-    Scope {
-        service_id: &service.id,
-        service: service.spec().annotations(),
-        slot: Some(slot),
-    }
-}
-
 /// Returns a mount of each named volume. Of several, that is one with a device.
 fn named_volumes(spec: &ServiceSpec) -> BTreeMap<&str, &Mount> {
     let mut mounts = Vec::from_iter(&spec.task().container().mounts);
@@ -143,9 +169,10 @@ fn named_volumes(spec: &ServiceSpec) -> BTreeMap<&str, &Mount> {
         .collect()
 }
 
-/// Records the homes of a removed service's volumes with `o: bind` under their names too. The Engine
-/// keeps such a volume, and no spec says any longer which directory it stands for.
+/// Records the devices of a removed service's volumes, and the homes of those with `o: bind` under their
+/// names too. The Engine keeps such a volume, and no spec says any longer which directory it stands for.
 pub(crate) fn record_removal(tx: &mut Tx, service: &Service) -> Result<(), StoreError> {
+    record_devices(tx, service.spec())?;
     let owner = &service.spec().annotations().name;
     for mount in named_volumes(service.spec())
         .into_values()
@@ -190,7 +217,7 @@ fn binds_as_before(
 fn name_and_path(service: &Service, mount: &Mount) -> Option<[String; 2]> {
     let path = DataMount::of(mount)?.source;
     let places = [Name::Volume(&mount.source), path];
-    let names = scope(service, 1).names(&places);
+    let names = Scope::of_service(service, 1).names(&places);
     let names = Vec::from_iter(names.into_iter().flatten());
     names
         .try_into()

@@ -6,7 +6,7 @@ use super::cluster_volumes;
 use crate::api::admin::awaited_volume::State;
 use crate::api::admin::{
     AwaitedVolume, ForgetVolumeRequest, LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse,
-    TransferVolumesRequest, TransferVolumesResponse,
+    TransferVolumesRequest, TransferVolumesResponse, VolumeDevice,
 };
 use crate::api::naming::{describe_volumes, node_display_name};
 use crate::api::pair;
@@ -71,13 +71,19 @@ async fn release_local(
 ) -> ControlResult<Vec<LocalVolume>> {
     let name = required(&request.name)?.to_owned();
     let query = Query::volumes_named(&name);
+    let is_everywhere = request.node_id.is_empty();
     let matches = move |volume: &LocalVolume, copy: &DataCopy| {
         volume.name == request.name
             && (request.node_id.is_empty() || copy.node_id == request.node_id)
     };
     let keys = find(control, query, matches.clone()).await?;
     if keys.is_empty() {
-        return Err(ControlError::not_found("record of volume", &name));
+        // Of a volume on a share, only the device is recorded.
+        let forget = move |tx: &mut Tx| match tx.get_record::<VolumeDevice>(&name)? {
+            Some(_) if is_everywhere => Ok(tx.delete_record::<VolumeDevice>(&name)?),
+            _ => Err(ControlError::not_found("record of volume", &name)),
+        };
+        return control.update(forget).await.map(|()| Vec::new());
     }
 
     // Check for users within the write transaction, since a task may have started after the search.

@@ -244,6 +244,7 @@ pub(super) fn create(
 
     let name = spec.annotations().name.clone();
     pin::record(tx, &service, None)?;
+    options::record_devices(tx, spec)?;
     restore::data::apply_pin(tx, &service)?;
     match tx.create(service) {
         Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(

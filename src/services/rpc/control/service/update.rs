@@ -30,7 +30,7 @@ use crate::services::model::rollout::earlier::EarlierReplicas;
 use crate::services::model::rollout::status::{set_idle, start_run};
 use crate::services::model::rollout::{self, status};
 use crate::services::model::volumes::tasks::before_new_spec;
-use crate::services::model::volumes::{pin, shares};
+use crate::services::model::volumes::{options, pin, shares};
 use crate::services::model::workload::{Goal, Phase, Workload};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::validate::{affinity, limits, release, service, variables};
@@ -178,6 +178,7 @@ pub(crate) fn update(
     // Bring the records of the service's volumes and registry credentials in line with the new
     // spec.
     pin::record(tx, &service, Some(&old_spec))?;
+    options::record_devices(tx, service.spec())?;
     if change.rollback {
         pin::check_return(tx, &service)?;
     }
