@@ -83,10 +83,10 @@ fn wiped_data_root_starts_empty_once_that_is_accepted() {
     let commands = Vec::from_iter(remedy.unwrap().split('`').skip(1).step_by(2));
     assert_eq!(commands.len(), 2, "{findings}");
 
-    // `node replace` reports the missing data, unless the pairing has passed the homes on before it.
-    if let Err(output) = server.try_sh(&commands.join("\n")) {
-        assert_contains(&output, "replaced the old node, but lacks some of its data");
-    }
+    server.assert_fails(
+        &commands.join("\n"),
+        "replaced the old node, but lacks some of its data",
+    );
     let accept = "swarmctl volume accept --allow-empty data";
     server.wait_contains(DOCTOR, accept);
     assert_eq!(server.sh("docker ps -aq"), "");

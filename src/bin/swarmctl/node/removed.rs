@@ -199,9 +199,9 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     holders.remove(&new_node.id);
     match Vec::from_iter(holders).as_slice() {
         [id] if existing.iter().all(|node| node.id != *id) => {
-            let homes = transfer_volumes(context, id, &new_node).await?;
+            transfer_volumes(context, id, &new_node).await?;
             print_line(&new_node.id)?;
-            return require_data(context, &new_node, &homes).await;
+            return require_data(context, &new_node.id).await;
         }
         [] | [_] => {}
         ids => bail!(
@@ -226,7 +226,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     }
 
     // Remove the old node last, so that an interrupted command can be repeated.
-    let homes = transfer_volumes(context, &old_node.id, &new_node).await?;
+    transfer_volumes(context, &old_node.id, &new_node).await?;
     let is_already_copied = new_node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });
@@ -239,15 +239,18 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     }
 
     remove(context, &[old_node.id], /* force */ false).await?;
-    require_data(context, &new_node, &homes).await
+    require_data(context, &new_node.id).await
 }
 
-/// Fails if a manager's host lacks the data of the `homes` that it has got, and a service mounts them.
-async fn require_data(context: &Context, node: &Node, homes: &[String]) -> anyhow::Result<()> {
+/// Fails if a manager's host lacks the data of its homes, and a service mounts them. That includes the
+/// homes which its pairing has just passed on.
+async fn require_data(context: &mut Context, node_id: &str) -> anyhow::Result<()> {
+    let node = &resolve::node(context, node_id).await?;
+    let homes = crate::volume::homes_on(context, node_id).await?;
     if homes.is_empty() || pair::swarmd_id(node).is_none() {
         return Ok(());
     }
-    let report = await_check(context, homes).await?;
+    let report = await_check(context, &Vec::from_iter(homes.into_values().flatten())).await?;
     eprint_text(&awaited_volumes(&report));
     ensure!(
         report
@@ -285,12 +288,8 @@ async fn wait_for_new_pair(
     Ok(old_node)
 }
 
-/// Gives a node the homes of another, and returns their names.
-async fn transfer_volumes(
-    context: &mut Context,
-    from: &str,
-    to: &Node,
-) -> anyhow::Result<Vec<String>> {
+/// Gives a node the homes of another.
+async fn transfer_volumes(context: &mut Context, from: &str, to: &Node) -> anyhow::Result<()> {
     let homes = crate::volume::homes_on(context, from).await?;
 
     // The managers cannot look at a worker, so there the operator's word counts.
@@ -313,11 +312,7 @@ async fn transfer_volumes(
     let response = context.nodes.transfer_volumes(request).await?.into_inner();
 
     for volume in &response.transferred {
-        for copy in volume
-            .copies
-            .iter()
-            .filter(|copy| !copy.is_hint && !copy.left_behind)
-        {
+        for copy in volume.copies.iter().filter(|copy| copy.is_home()) {
             note!(
                 "{}.{} now uses {} on the new node. The data on the old node is not copied.",
                 copy.service,
@@ -326,8 +321,7 @@ async fn transfer_volumes(
             );
         }
     }
-    let names = BTreeSet::from_iter(homes.into_values().flatten());
-    Ok(Vec::from_iter(names))
+    Ok(())
 }
 
 pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
