@@ -429,7 +429,12 @@ impl Handle {
         loop {
             let (reply, response) = oneshot::channel();
             self.shared.inbox.push_request(Request::Transfer { reply });
-            response.await.unwrap_or(Err(RaftError::NoRaftMember))?;
+            let has_stepped_down = match response.await.unwrap_or(Err(RaftError::NoRaftMember)) {
+                Ok(()) => false,
+                // An earlier attempt or another caller's transfer may have just taken effect.
+                Err(RaftError::LostLeadership) => true,
+                Err(error) => return Err(error),
+            };
 
             let replaced = leadership.wait_for(|state| {
                 matches!(state, Leadership::Follower { leader: Some(id) } if *id != self.raft_id())
@@ -437,6 +442,7 @@ impl Handle {
             match tokio::time::timeout(TRANSFER_ATTEMPT_TIMEOUT, replaced).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(RaftError::NoRaftMember),
+                Err(_) if has_stepped_down => return Err(RaftError::LostLeadership),
                 Err(_) if Instant::now() >= deadline => return Err(RaftError::NoClusterLeader),
                 Err(_) => {}
             }

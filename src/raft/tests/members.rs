@@ -177,6 +177,8 @@ fn concurrent_transfer_requests_all_succeed() {
     let both_transfers =
         async { tokio::join!(leader.transfer_leadership(), leader.transfer_leadership()) };
     assert_eq!(block_on(both_transfers), (Ok(()), Ok(())));
+    // The second request may also arrive after the first has taken effect.
+    assert_eq!(block_on(leader.transfer_leadership()), Ok(()));
     machine.0.with(|recording| recording.blocked = false);
     group.check_history(&[before]);
     group.stop();
