@@ -1,17 +1,18 @@
-//! Streaming copies of files into a backup, with hashing and encryption.
+//! Streaming copies of files into a backup, with encryption, and their verification.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
+use std::sync::mpsc;
 
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
-use super::cipher::{CHUNK_BYTES, ChunkPosition, Cipher};
+use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
 use super::error::BackupError;
 use super::manifest::FileEntry;
-use super::progress::ProgressMeter;
-use crate::storage::dir::files::create_new;
+use super::progress::{Observer, ProgressMeter, Step};
+use crate::storage::dir::files::{create_new, if_exists};
 use crate::storage::dir::space::Allowance;
 use crate::storage::dir::state_dir::{self, FILE_MODE, StateDirError};
 use crate::storage::external::file::ExternalFile;
@@ -29,6 +30,93 @@ pub(crate) enum Content<'a> {
     File(&'a Path),
 }
 
+impl Content<'_> {
+    fn open(&self) -> io::Result<Box<dyn BufRead + '_>> {
+        Ok(match self {
+            Content::Bytes(bytes) => Box::new(*bytes),
+            Content::File(path) => Box::new(BufReader::new(File::open(path)?)),
+        })
+    }
+}
+
+/// A file that a backup is to have.
+pub(crate) struct Original<'a> {
+    /// Relative to the backup.
+    pub path: String,
+    /// Only recorded, for the restore.
+    pub mode: u32,
+    pub content: Content<'a>,
+}
+
+impl Original<'_> {
+    fn read_error(&self, error: io::Error) -> BackupError {
+        let path = match self.content {
+            Content::Bytes(_) => Path::new(&self.path),
+            Content::File(path) => path,
+        };
+        BackupError::io("read", path)(error)
+    }
+}
+
+/// A file in a backup.
+pub(super) struct StoredFile<'a> {
+    /// The backup's directory.
+    pub root: &'a Path,
+    pub cipher: Option<&'a Cipher>,
+    /// Its position in the manifest.
+    pub number: usize,
+    pub path: &'a str,
+}
+
+impl StoredFile<'_> {
+    pub(super) fn corrupt(&self, reason: impl ToString) -> BackupError {
+        BackupError::corrupt(self.root, self.path, reason)
+    }
+
+    /// A chunk is sealed with its position, so that chunks cannot be reordered or cut off unnoticed.
+    fn position(&self, chunk: u64, is_last: bool) -> ChunkPosition<'_> {
+        ChunkPosition {
+            // File 0 is the manifest.
+            file: self.number as u32 + 1,
+            name: self.path,
+            chunk,
+            is_last,
+        }
+    }
+
+    /// Streams the plaintext to `sink`, and returns its SHA-256.
+    pub(super) fn read(
+        &self,
+        mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
+    ) -> Result<String, BackupError> {
+        let path = self.root.join(self.path);
+        let file = if_exists(ExternalFile::open(&path)).map_err(BackupError::io("read", &path))?;
+        let mut file = BufReader::new(file.ok_or_else(|| self.corrupt("file is missing"))?);
+
+        let stored_chunk_bytes = match self.cipher {
+            Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
+            None => CHUNK_BYTES,
+        };
+        let mut hash = Context::new(&SHA256);
+        for index in 0.. {
+            let (mut chunk, is_last) = read_chunk(&mut file, stored_chunk_bytes)
+                .map_err(BackupError::io("read", &path))?;
+            if let Some(cipher) = self.cipher {
+                let opened = cipher.unseal(self.position(index, is_last), &mut chunk);
+                let reason = || format!("authentication failed for chunk {index}");
+                opened.ok_or_else(|| self.corrupt(reason()))?;
+            }
+
+            hash.update(&chunk);
+            sink(&chunk)?;
+            if is_last {
+                break;
+            }
+        }
+        Ok(HEXLOWER.encode(hash.finish().as_ref()))
+    }
+}
+
 /// A writer for the files of one backup.
 pub(crate) struct Writer<'a> {
     /// The directory that is being written.
@@ -36,68 +124,80 @@ pub(crate) struct Writer<'a> {
     pub cipher: Option<&'a Cipher>,
     /// The state directory of the running manager, if any.
     pub live_state_dir: Option<&'a Path>,
-    /// The files written so far.
-    pub files: Vec<FileEntry>,
 }
 
 impl Writer<'_> {
-    /// Durably writes one file and lists it in `files`. `mode` is only recorded, for the restore.
-    pub(crate) fn add(
-        &mut self,
-        path: &str,
-        mode: u32,
-        content: Content<'_>,
-        meter: &mut ProgressMeter<'_>,
-    ) -> Result<(), BackupError> {
-        let target = self.root.join(path);
-        let (bytes, sha256) = match content {
-            Content::File(source) => {
-                let file = File::open(source).map_err(BackupError::io("read", source))?;
-                self.copy(path, source, BufReader::new(file), meter)?
+    /// Durably writes and verifies files of `total_bytes`, and returns their entries for the manifest.
+    ///
+    /// A second thread reads each file back from the disk while the next ones are written.
+    pub(crate) fn write(
+        &self,
+        originals: &[Original<'_>],
+        total_bytes: u64,
+        observe: Observer<'_>,
+    ) -> Result<Vec<FileEntry>, BackupError> {
+        std::thread::scope(|scope| {
+            // If this thread fails, the other finds both channels closed.
+            let (written, unverified) = mpsc::channel();
+            let (report, reports) = mpsc::channel();
+            let verify_all = move || -> Result<Vec<FileEntry>, BackupError> {
+                let report = |bytes| report.send(bytes).map_err(|_| BackupError::Cancelled);
+                let verify = |number: usize| self.verify(number, &originals[number], report);
+                unverified.iter().map(verify).collect()
+            };
+            let verifier = std::thread::Builder::new().name("backup-verify".into());
+            let verifier = verifier.spawn_scoped(scope, verify_all);
+            let verifier = verifier.map_err(BackupError::io("verify", self.root))?;
+
+            let mut meter = ProgressMeter::new(observe, Step::Writing, total_bytes);
+            for (number, original) in originals.iter().enumerate() {
+                self.copy(number, original, &mut meter)?;
+                if let Content::File(_) = original.content {
+                    fail::fail_point!("backup::after_file");
+                }
+                if written.send(number).is_err() {
+                    break;
+                }
             }
-            Content::Bytes(bytes) => self.copy(path, &target, bytes, meter)?,
-        };
-        self.files.push(FileEntry {
-            path: path.to_owned(),
-            bytes,
-            sha256,
-            mode,
-        });
-        Ok(())
+            drop(written);
+
+            let mut meter = ProgressMeter::new(observe, Step::Verifying, total_bytes);
+            meter.advance(reports.try_iter().sum())?;
+            reports.iter().try_for_each(|bytes| meter.advance(bytes))?;
+            let entries = verifier.join();
+            entries.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
-    /// Copies `source` to `path` in the backup. Returns the length and hash of the plaintext.
+    fn stored<'a>(&'a self, number: usize, original: &'a Original<'_>) -> StoredFile<'a> {
+        StoredFile {
+            root: self.root,
+            cipher: self.cipher,
+            number,
+            path: &original.path,
+        }
+    }
+
+    /// Durably writes one file, and drops it from the page cache.
     fn copy(
         &self,
-        path: &str,
-        source_path: &Path,
-        mut source: impl BufRead,
+        number: usize,
+        original: &Original<'_>,
         meter: &mut ProgressMeter<'_>,
-    ) -> Result<(u64, String), BackupError> {
-        let target = &self.root.join(path);
+    ) -> Result<(), BackupError> {
+        let unreadable = |error| original.read_error(error);
+        let mut source = original.content.open().map_err(unreadable)?;
+        let target = &self.root.join(&original.path);
         let mut file =
             ExternalFile::create(target, FILE_MODE).map_err(BackupError::io("create", target))?;
         fail::fail_point!("backup::file_open");
 
-        let mut hash = Context::new(&SHA256);
-        let mut bytes: u64 = 0;
-        for chunk_index in 0.. {
-            let (mut chunk, is_last) = read_chunk(&mut source, CHUNK_BYTES)
-                .map_err(BackupError::io("read", source_path))?;
-            hash.update(&chunk);
-            bytes += chunk.len() as u64;
+        let stored = self.stored(number, original);
+        for index in 0.. {
+            let (mut chunk, is_last) = read_chunk(&mut source, CHUNK_BYTES).map_err(unreadable)?;
             meter.advance(chunk.len())?;
-
-            // Seal the chunk with its position, so that chunks cannot be reordered or cut off
-            // unnoticed. File 0 is the manifest.
             if let Some(cipher) = self.cipher {
-                let position = ChunkPosition {
-                    file: self.files.len() as u32 + 1,
-                    name: path,
-                    chunk: chunk_index,
-                    is_last,
-                };
-                cipher.seal(position, &mut chunk)?;
+                cipher.seal(stored.position(index, is_last), &mut chunk)?;
             }
 
             // The manager's disk can fill up even if the backup goes to another one, because
@@ -117,8 +217,41 @@ impl Writer<'_> {
         }
 
         file.sync_and_evict()
-            .map_err(BackupError::io("sync", target))?;
-        Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
+            .map_err(BackupError::io("sync", target))
+    }
+
+    /// Reads a file as a restore would, compares it with its original, and returns its entry.
+    fn verify(
+        &self,
+        number: usize,
+        original: &Original<'_>,
+        report: impl Fn(usize) -> Result<(), BackupError>,
+    ) -> Result<FileEntry, BackupError> {
+        let stored = self.stored(number, original);
+        let differs = || stored.corrupt("contents differ from what was written");
+        let unreadable = |error| original.read_error(error);
+        let mut source = original.content.open().map_err(unreadable)?;
+
+        let (mut bytes, mut is_whole) = (0, false);
+        let sha256 = stored.read(|chunk| {
+            let (expected, is_last) = read_chunk(&mut source, CHUNK_BYTES).map_err(unreadable)?;
+            if chunk != expected {
+                return Err(differs());
+            }
+            bytes += chunk.len() as u64;
+            is_whole = is_last;
+            report(chunk.len())
+        })?;
+        if !is_whole {
+            return Err(differs());
+        }
+
+        Ok(FileEntry {
+            path: original.path.clone(),
+            bytes,
+            sha256,
+            mode: original.mode,
+        })
     }
 }
 

@@ -12,7 +12,7 @@ pub enum Step {
     Checkpoint,
     /// Writing files.
     Writing,
-    /// Reading files back and checking their hashes.
+    /// Reading files and checking them.
     Verifying,
 }
 

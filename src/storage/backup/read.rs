@@ -2,23 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use data_encoding::HEXLOWER;
-use ring::digest::{Context, SHA256};
 use zeroize::Zeroizing;
 
-use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher, Passphrase};
+use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
-use super::files::read_chunk;
+use super::files::StoredFile;
 use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile, Origin, host_name};
 use super::name::BackupName;
 use super::paths;
 use super::progress::{Observer, ProgressMeter, Step};
 use crate::storage::dir::files::if_exists;
 use crate::storage::dir::remedy::PACKAGED_DIR;
-use crate::storage::external::file::ExternalFile;
 
 /// A marker file in each backup that the schedule has made. It is not a field of the header,
 /// because earlier versions could not decrypt a backup whose header has a field unknown to them.
@@ -86,55 +82,30 @@ impl Backup {
         mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let entry = &self.manifest.files[number];
-        let cipher = self.cipher.as_ref();
-        let corrupt = |reason: String| BackupError::corrupt(&self.path, &entry.path, reason);
-        let path = self.path.join(&entry.path);
-        let file = if_exists(ExternalFile::open(&path)).map_err(BackupError::io("read", &path))?;
-        let mut file = BufReader::new(file.ok_or_else(|| corrupt("file is missing".into()))?);
-
-        let stored_chunk_bytes = match cipher {
-            Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
-            None => CHUNK_BYTES,
+        let file = StoredFile {
+            root: &self.path,
+            cipher: self.cipher.as_ref(),
+            number,
+            path: &entry.path,
         };
-        let mut hash = Context::new(&SHA256);
-        let mut bytes = 0;
-        for chunk_index in 0.. {
-            let (mut chunk, is_last) = read_chunk(&mut file, stored_chunk_bytes)
-                .map_err(BackupError::io("read", &path))?;
-            if let Some(cipher) = cipher {
-                let position = ChunkPosition {
-                    // The cipher numbers these files from 1, because 0 is the manifest.
-                    file: number as u32 + 1,
-                    name: &entry.path,
-                    chunk: chunk_index,
-                    is_last,
-                };
-                cipher.unseal(position, &mut chunk).ok_or_else(|| {
-                    corrupt(format!("authentication failed for chunk {chunk_index}"))
-                })?;
-            }
 
+        let mut bytes = 0;
+        let sha256 = file.read(|chunk| {
             // Stop at the recorded length, so that an oversized file cannot flood the sink.
-            hash.update(&chunk);
             bytes += chunk.len() as u64;
             if bytes > entry.bytes {
-                let reason = format!("file is longer than {} bytes", entry.bytes);
-                return Err(corrupt(reason));
+                return Err(file.corrupt(format!("file is longer than {} bytes", entry.bytes)));
             }
-
-            sink(&chunk)?;
-            meter.advance(chunk.len())?;
-            if is_last {
-                break;
-            }
-        }
+            sink(chunk)?;
+            meter.advance(chunk.len())
+        })?;
 
         if bytes != entry.bytes {
             let reason = format!("file has {bytes} bytes instead of {}", entry.bytes);
-            return Err(corrupt(reason));
+            return Err(file.corrupt(reason));
         }
-        if HEXLOWER.encode(hash.finish().as_ref()) != entry.sha256 {
-            return Err(corrupt("SHA-256 mismatch".into()));
+        if sha256 != entry.sha256 {
+            return Err(file.corrupt("SHA-256 mismatch"));
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::{fs, io};
 use super::cipher::{Cipher, Passphrase};
 use super::error::BackupError;
 use super::files::{
-    Content, RESERVE_BYTES, RESERVE_BYTES_MIN, Writer, require_allowed, require_free,
+    Content, Original, RESERVE_BYTES, RESERVE_BYTES_MIN, Writer, require_allowed, require_free,
 };
 use super::manifest::{self, BackupHeader, Digests, FileEntry, Manifest, Origin};
 use super::name::BackupName;
@@ -160,7 +160,6 @@ pub fn write(
         observe,
     )
     .and_then(|backup| {
-        backup.verify(observe)?;
         record(&partial, &path)?;
         fail::fail_point!("backup::before_rename");
         finalize(destination.directory, &partial, &path)?;
@@ -198,7 +197,7 @@ pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
     Ok(state_dir::create_dir(directory)?)
 }
 
-/// Writes the files and the manifest to the partial directory.
+/// Writes and verifies the files and the manifest in the partial directory.
 fn write_contents(
     destination: &Destination<'_>,
     source: &SourceInfo,
@@ -264,7 +263,7 @@ fn write_contents(
     })
 }
 
-/// Durably writes all files but the manifest to the directory `partial`, and lists them.
+/// Durably writes and verifies all files but the manifest in the directory `partial`, and lists them.
 fn write_files(
     destination: &Destination<'_>,
     partial: &Path,
@@ -274,7 +273,9 @@ fn write_files(
     observe: Observer<'_>,
 ) -> Result<Vec<FileEntry>, BackupError> {
     // Check that everything fits before writing anything.
+    let active = active::active_text(active::FIRST_NUMBER);
     let mut total: u64 = small_files.iter().map(|file| file.bytes.len() as u64).sum();
+    total += active.len() as u64;
     for file in db_files {
         total += fs::metadata(file)
             .map_err(BackupError::io("stat", file))?
@@ -282,8 +283,7 @@ fn write_files(
     }
 
     // Announce this step first, so that the observer blames a hang on the destination.
-    let mut meter = ProgressMeter::new(observe, Step::Writing, total);
-    meter.advance(0)?;
+    ProgressMeter::new(observe, Step::Writing, total).advance(0)?;
     require_space(destination, partial, total)?;
 
     let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
@@ -293,35 +293,36 @@ fn write_files(
     }
 
     // Lay the files out like a state directory, with this database as its first and active one.
-    let mut writer = Writer {
-        root: partial,
-        cipher,
-        live_state_dir: destination.manager.map(|manager| manager.state_dir),
-        files: Vec::new(),
+    let original = |path: String, mode, content| Original {
+        path,
+        mode,
+        content,
     };
+    let mut originals = Vec::new();
     for file in small_files.iter().filter(|file| !file.bytes.is_empty()) {
-        writer.add(
-            &file.path,
-            file.mode,
-            Content::Bytes(&file.bytes),
-            &mut meter,
-        )?;
+        let content = Content::Bytes(&file.bytes);
+        originals.push(original(file.path.clone(), file.mode, content));
     }
     for file in db_files {
         let name = file.file_name().unwrap_or_default();
         let path = format!("{db_dir}/{}", name.display());
-        writer.add(&path, FILE_MODE, Content::File(file), &mut meter)?;
-        fail::fail_point!("backup::after_file");
+        originals.push(original(path, FILE_MODE, Content::File(file)));
     }
-    let active = active::active_text(active::FIRST_NUMBER);
     let content = Content::Bytes(active.as_bytes());
-    writer.add("raft/db/ACTIVE", FILE_MODE, content, &mut meter)?;
+    originals.push(original("raft/db/ACTIVE".into(), FILE_MODE, content));
+
+    let writer = Writer {
+        root: partial,
+        cipher,
+        live_state_dir: destination.manager.map(|manager| manager.state_dir),
+    };
+    let entries = writer.write(&originals, total, observe)?;
 
     // Syncing a file does not make its name durable, so sync the directories too, children first.
     for directory in directories.iter().rev() {
         state_dir::sync_dir(&partial.join(directory))?;
     }
-    Ok(writer.files)
+    Ok(entries)
 }
 
 /// Moves all data of a checkpoint into table files, and returns the files to back up. `applied` is
@@ -625,16 +626,18 @@ mod tests {
             assert_eq!(before.is_err_and(|error| error.is_disk_full()), is_refused);
 
             // The disk may also fill up while the files are written.
-            let mut writer = Writer {
+            let writer = Writer {
                 root: directory,
                 cipher: None,
                 live_state_dir,
-                files: Vec::new(),
+            };
+            let original = Original {
+                path: is_refused.to_string(),
+                mode: FILE_MODE,
+                content: Content::Bytes(b"x"),
             };
             let mut observe = |_| std::ops::ControlFlow::Continue(());
-            let mut meter = ProgressMeter::new(&mut observe, Step::Writing, 1);
-            let name = is_refused.to_string();
-            let during = writer.add(&name, FILE_MODE, Content::Bytes(b"x"), &mut meter);
+            let during = writer.write(&[original], 1, &mut observe);
             assert_eq!(during.is_err_and(|error| error.is_disk_full()), is_refused);
         }
 

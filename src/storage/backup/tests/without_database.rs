@@ -3,8 +3,7 @@
 use super::*;
 use crate::storage::backup::cipher::{CHUNK_BYTES, Cipher};
 use crate::storage::backup::damaged::DamagedBackup;
-use crate::storage::backup::files::{Content, Writer};
-use crate::storage::backup::progress::ProgressMeter;
+use crate::storage::backup::files::{Content, Original, Writer};
 use crate::storage::backup::read::SCHEDULED_FILE;
 use crate::storage::db::ROCKSDB_VERSION;
 use crate::storage::dir::state_dir::RESTORE_STAGING;
@@ -26,19 +25,17 @@ fn create(directory: &Path, day: u8, rows: &[u8], passphrase: Option<&Passphrase
     fs::write(path.join(SCHEDULED_FILE), "").unwrap();
 
     let cipher = passphrase.map(|passphrase| Cipher::create(passphrase).unwrap());
-    let mut writer = Writer {
+    let writer = Writer {
         root: &path,
         cipher: cipher.as_ref(),
         live_state_dir: None,
-        files: Vec::new(),
     };
-    let mut observe = ignore_progress();
-    let mut meter = ProgressMeter::new(&mut observe, Step::Writing, 0);
-    for (name, bytes) in [(paths::KEY, KEY), (TABLE, rows)] {
-        writer
-            .add(name, 0o600, Content::Bytes(bytes), &mut meter)
-            .unwrap();
-    }
+    let originals = [(paths::KEY, KEY), (TABLE, rows)].map(|(path, bytes)| Original {
+        path: path.to_owned(),
+        mode: 0o600,
+        content: Content::Bytes(bytes),
+    });
+    let files = writer.write(&originals, 0, &mut ignore_progress()).unwrap();
 
     let header = BackupHeader {
         product_version: "1.2.3".into(),
@@ -62,11 +59,43 @@ fn create(directory: &Path, day: u8, rows: &[u8], passphrase: Option<&Passphrase
         unlock_key_fingerprint: None,
         locked_unix_s: None,
         ca_key_encrypted: false,
-        files: writer.files,
+        files,
     };
     let text = manifest::encode(&header, None, &manifest, cipher.as_ref()).unwrap();
     fs::write(path.join(BACKUP_FILE), text).unwrap();
     Backup::open(&path, passphrase).unwrap()
+}
+
+/// The observer runs before each chunk is written, so it can damage the ones before.
+#[test]
+fn copy_that_differs_from_its_original_is_refused() {
+    let rows = vec![7; 3 * CHUNK_BYTES];
+    let damages: [fn(&mut Vec<u8>); 2] = [|bytes| bytes[CHUNK_BYTES] ^= 1, Vec::clear];
+    let cipher = Cipher::create(&passphrase()).unwrap();
+    for damage in damages {
+        for cipher in [None, Some(&cipher)] {
+            let temp = tempfile::tempdir().unwrap();
+            let writer = Writer {
+                root: temp.path(),
+                cipher,
+                live_state_dir: None,
+            };
+            let original = Original {
+                path: "rows".to_owned(),
+                mode: 0o600,
+                content: Content::Bytes(&rows),
+            };
+            let mut observe = |progress: Progress| {
+                if progress.step == Step::Writing && progress.bytes_done == rows.len() as u64 {
+                    edit(&temp.path().join("rows"), damage);
+                }
+                ControlFlow::Continue(())
+            };
+
+            let error = writer.write(&[original], 0, &mut observe).unwrap_err();
+            assert!(matches!(error, BackupError::Corrupt { .. }), "{error}");
+        }
+    }
 }
 
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
