@@ -9,7 +9,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -84,9 +84,9 @@ pub(super) async fn send(
     // Read the next chunk from the store while the previous one is on the network.
     let (output, mut chunks) = mpsc::channel(1);
     let read_all = async {
-        blocking(move || read_chunks(&snapshot, &output))
-            .await
-            .map_err(internal)
+        let send = move |chunk: Vec<u8>| output.blocking_send(chunk).is_ok();
+        let read = blocking(move || snapshot.write_chunks_of(CHUNK_BYTES, send));
+        read.await.map_err(internal)
     };
     let send_all = async {
         while let Some(data) = chunks.recv().await {
@@ -96,33 +96,15 @@ pub(super) async fn send(
         }
         Ok(())
     };
-    let (tail, ()) = tokio::try_join!(read_all, send_all)?;
+    tokio::try_join!(read_all, send_all)?;
 
     // The last chunk goes out only after the whole store was read without error, since it makes the
-    // receiver accept the snapshot.
-    chunk.data = tail.into();
+    // receiver accept the snapshot. It is empty, so that no call waits for the receiver both to create
+    // its database and to flush it.
+    chunk.data.clear();
     chunk.last = true;
     sender.deliver(&chunk).await?;
-    Ok(chunk.offset + chunk.data.len() as u64)
-}
-
-/// Writes full chunks to `output` and returns the final partial one. Stops if `output` is closed.
-fn read_chunks(
-    snapshot: &OutgoingSnapshot,
-    output: &mpsc::Sender<Vec<u8>>,
-) -> Result<Vec<u8>, StoreError> {
-    // Leave room for the overshoot, because a buffer that grows is copied.
-    let new_buffer = || Vec::with_capacity(2 * CHUNK_BYTES);
-    let mut buffer = new_buffer();
-    snapshot.write(|piece| {
-        buffer.extend_from_slice(&piece);
-        if buffer.len() < CHUNK_BYTES {
-            return true;
-        }
-        let chunk = std::mem::replace(&mut buffer, new_buffer());
-        output.blocking_send(chunk).is_ok()
-    })?;
-    Ok(buffer)
+    Ok(chunk.offset)
 }
 
 struct Sender<'a> {
@@ -242,7 +224,8 @@ fn is_connection_error(status: &Status) -> bool {
 pub(super) struct PartialSnapshot {
     transfer_id: u64,
     received: u64,
-    transfer: Transfer,
+    /// An error if an acknowledged chunk could not be stored. The next chunk gets that error.
+    transfer: Result<Transfer, SnapshotError>,
 }
 
 /// The transfer being received; a member accepts one at a time. The lock also guards its
@@ -250,6 +233,9 @@ pub(super) struct PartialSnapshot {
 pub(super) type ReceiveSlot = Mutex<Option<PartialSnapshot>>;
 
 /// Stores a chunk. The first chunk of a transfer replaces any other transfer.
+///
+/// Only the response to the last chunk waits for the disk. The others are stored while the next is on
+/// the network, which then waits for the lock.
 pub(super) async fn receive(
     slot: &Arc<ReceiveSlot>,
     incoming: Arc<Incoming>,
@@ -260,20 +246,27 @@ pub(super) async fn receive(
         tokio::spawn(expire(Arc::downgrade(slot), chunk.transfer_id));
     }
     // The blocking task completes even if the call is cancelled, so the offset matches the data.
-    blocking(move || store_chunk(&mut partial, &incoming, chunk)).await
+    let (acknowledge, acknowledged) = oneshot::channel();
+    tokio::select! {
+        biased;
+        Ok(()) = acknowledged => Ok(()),
+        result = blocking(move || store_chunk(&mut partial, &incoming, chunk, acknowledge)) => result,
+    }
 }
 
 /// Appends a chunk to the partly received snapshot in `slot`. The snapshot is taken out of the slot
-/// and put back only if more chunks are due, so an error discards that transfer.
+/// and put back only if more chunks are due, so an error discards that transfer. A valid chunk other
+/// than the last is acknowledged before it is written.
 fn store_chunk(
     slot: &mut Option<PartialSnapshot>,
     incoming: &Arc<Incoming>,
     chunk: SnapshotChunk,
+    acknowledge: oneshot::Sender<()>,
 ) -> Result<(), Status> {
     let failed = |error: SnapshotError| Status::aborted(error.to_string());
     let transfer_id = chunk.transfer_id;
 
-    let mut partial = match slot.take_if(|partial| partial.transfer_id == transfer_id) {
+    let partial = match slot.take_if(|partial| partial.transfer_id == transfer_id) {
         Some(partial) if chunk.offset < partial.received && !chunk.last => {
             // The chunk is already stored, but the sender missed its acknowledgement.
             *slot = Some(partial);
@@ -284,13 +277,10 @@ fn store_chunk(
         None if chunk.offset == 0 => {
             *slot = None;
             let metadata = chunk.message.and_then(|message| message.snapshot?.metadata);
-            let transfer = incoming
-                .begin(&metadata.unwrap_or_default())
-                .map_err(failed)?;
             PartialSnapshot {
                 transfer_id,
                 received: 0,
-                transfer,
+                transfer: incoming.begin(&metadata.unwrap_or_default()),
             }
         }
         _ => {
@@ -301,16 +291,22 @@ fn store_chunk(
         }
     };
 
+    let mut transfer = partial.transfer.map_err(failed)?;
     if chunk.offset > 0 {
         fail::fail_point!("snapshot::later_chunk");
     }
-    partial.transfer.push(&chunk.data).map_err(failed)?;
     if chunk.last {
-        return finish(partial.transfer, incoming).map_err(failed);
+        transfer.push(chunk.data).map_err(failed)?;
+        return finish(transfer, incoming).map_err(failed);
     }
 
-    partial.received += chunk.data.len() as u64;
-    *slot = Some(partial);
+    // The call may have been cancelled.
+    let _ = acknowledge.send(());
+    *slot = Some(PartialSnapshot {
+        transfer_id,
+        received: partial.received + chunk.data.len() as u64,
+        transfer: transfer.push(chunk.data).map(|()| transfer),
+    });
     Ok(())
 }
 
@@ -353,47 +349,8 @@ async fn expire(slot: Weak<ReceiveSlot>, transfer_id: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::{Annotations, Config, ConfigSpec};
     use crate::storage::dir::state_dir::StateDir;
     use crate::storage::testutil::TestStore;
-
-    /// The receiver would take a stream that ends between two objects for a whole snapshot.
-    #[tokio::test]
-    async fn chunks_of_a_large_snapshot_add_up_to_all_of_it() {
-        let store = TestStore::new();
-        for id in ["a", "b", "c"] {
-            let spec = ConfigSpec {
-                annotations: Some(Annotations {
-                    name: id.into(),
-                    ..Default::default()
-                }),
-                data: vec![7; CHUNK_BYTES * 2 / 3],
-                ..Default::default()
-            };
-            let config = Config {
-                id: id.into(),
-                spec: Some(spec),
-                ..Default::default()
-            };
-            store.update(|tx| tx.create(config)).await.unwrap();
-        }
-        let snapshot = OutgoingSnapshot::from_store(&store).unwrap();
-        let mut expected = Vec::new();
-        let written = snapshot.write(|piece| {
-            expected.extend_from_slice(&piece);
-            true
-        });
-        assert!(written.unwrap());
-
-        let (output, mut chunks) = mpsc::channel(3);
-        let tail = blocking(move || read_chunks(&snapshot, &output)).await;
-        let mut sent = chunks.recv().await.expect("one chunk is full");
-        while let Some(chunk) = chunks.recv().await {
-            sent.extend_from_slice(&chunk);
-        }
-        sent.extend_from_slice(&tail.unwrap());
-        assert!(sent == expected, "{} bytes were sent", sent.len());
-    }
 
     #[tokio::test(start_paused = true)]
     async fn call_waits_for_a_slow_disk_but_not_for_a_lost_peer() {
@@ -456,16 +413,39 @@ mod tests {
         ] {
             let mut slot = None;
             for offset in [0, 10] {
-                store_chunk(&mut slot, &incoming, chunk(1, offset, false)).unwrap();
+                store_chunk(
+                    &mut slot,
+                    &incoming,
+                    chunk(1, offset, false),
+                    oneshot::channel().0,
+                )
+                .unwrap();
             }
 
-            let result = store_chunk(&mut slot, &incoming, next);
+            let result = store_chunk(&mut slot, &incoming, next, oneshot::channel().0);
             assert_eq!(result.is_ok(), is_accepted, "{case}");
             let stored = slot.map(|partial| (partial.transfer_id, partial.received));
             assert_eq!(stored, expected, "{case}");
             let is_installed = incoming.install(1, 0).unwrap().is_some();
             assert_eq!(is_installed, case == "end", "{case}");
         }
+    }
+
+    #[tokio::test]
+    async fn chunk_that_cannot_be_stored_fails_the_next_call() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), TestStore::new());
+        let incoming = Incoming::new(StateDir::open(dir.path()).unwrap().into(), store.store());
+        let incoming = Arc::new(incoming);
+        let slot = Arc::<ReceiveSlot>::default();
+
+        let mut invalid = chunk(1, 0, false);
+        invalid.data = [8, 1].repeat(5).into();
+        receive(&slot, incoming.clone(), invalid).await.unwrap();
+
+        let error = receive(&slot, incoming.clone(), chunk(1, 10, true)).await;
+        let error = error.unwrap_err();
+        assert!(error.message().contains("unknown version 1"), "{error}");
+        assert!(incoming.install(1, 0).unwrap().is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -335,7 +335,7 @@ async fn append_chunk(
 ) -> Result<LockedTransfer, Status> {
     let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot)?;
     let data = snapshot.data.unwrap_or_default();
-    blocking(move || locked.transfer.push(&data).map(|()| locked))
+    blocking(move || locked.transfer.push(data.into()).map(|()| locked))
         .await
         .map_err(snapshot_status)
 }

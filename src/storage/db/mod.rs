@@ -635,9 +635,14 @@ impl Db {
 
     /// Starts a batch of changes.
     pub fn changes(&self) -> Changes<'_> {
+        self.changes_with_capacity(0)
+    }
+
+    /// Like [`Db::changes`], for about `bytes` of keys and values.
+    pub(super) fn changes_with_capacity(&self, bytes: usize) -> Changes<'_> {
         Changes {
             db: self,
-            batch: WriteBatch::default(),
+            batch: WriteBatch::with_capacity_bytes(bytes),
         }
     }
 

@@ -58,8 +58,10 @@ struct Header {
 
 impl Decoder {
     /// Consumes a chunk and returns the objects that it completes.
-    pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
-        self.buffer.extend_from_slice(chunk);
+    pub(crate) fn push(&mut self, chunk: Bytes) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
+        // This copies nothing if the previous chunk ended between objects, and `chunk` is unshared.
+        self.buffer.unsplit(chunk.into());
+
         let mut objects = Vec::new();
         while let Some(header) = parse_header(&self.buffer)? {
             if self.store_remaining > 0 {
@@ -189,7 +191,7 @@ mod tests {
             (bad_membership, "invalid varint"),
             (vec![0xff; HEADER_BYTES_MAX], "invalid varint"),
         ] {
-            let error = Decoder::default().push(&input).expect_err(expected);
+            let error = Decoder::default().push(input.into()).expect_err(expected);
             assert!(error.to_string().contains(expected), "{error}");
         }
     }
@@ -211,7 +213,7 @@ mod tests {
         for length in 0..=input.len() {
             let mut decoder = Decoder::default();
             for byte in input[..length].chunks(1) {
-                decoder.push(byte).unwrap();
+                decoder.push(byte.to_vec().into()).unwrap();
             }
             assert_eq!(decoder.finish().is_ok(), ends.contains(&length), "{length}");
         }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use prost::bytes::Bytes;
 
 use super::decode::{CHUNK_BYTES_MAX, Decoder};
 use super::error::{SnapshotError, corrupt, file_error, load_error};
@@ -236,7 +237,7 @@ impl Transfer {
     }
 
     /// Writes the objects that a chunk completes. After an error, the transfer must be dropped.
-    pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
+    pub fn push(&mut self, chunk: Bytes) -> Result<(), SnapshotError> {
         if chunk.len() > CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {} bytes", chunk.len())));
         }

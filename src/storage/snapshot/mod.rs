@@ -12,12 +12,11 @@ mod tests;
 use std::sync::Arc;
 
 use prost::Message as _;
-use prost::encoding::bytes::encode as encode_bytes_field;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use prost::encoding::{WireType, bytes, encode_key, encode_varint};
 
 use super::db::{ColumnFamily, Db, View, meta};
 use super::log::LogPosition;
-use super::tables::rows;
+use super::tables::{Table, rows};
 use super::{Membership, Store, StoreError};
 use crate::api::raftpb;
 use crate::api::types::{ClusterSnapshot, Snapshot};
@@ -27,7 +26,7 @@ pub use error::SnapshotError;
 pub use incoming::{Incoming, Transfer};
 pub(super) use incoming::{clear as clear_incoming, is_incoming};
 
-/// Target chunk size. A larger object gets a chunk of its own.
+/// A chunk ends once it has this size. It may overshoot by one object of up to 1.5 MiB.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// A consistent snapshot to send or export.
@@ -63,9 +62,18 @@ impl OutgoingSnapshot {
 
     /// Passes each chunk to `sink`. Stops and returns false as soon as `sink` returns false. Blocks
     /// on disk I/O.
-    pub fn write(&self, mut sink: impl FnMut(Vec<u8>) -> bool) -> Result<bool, StoreError> {
-        // Protobuf merges concatenated messages, so each chunk is a partial snapshot. The first has
-        // the membership.
+    pub fn write(&self, sink: impl FnMut(Vec<u8>) -> bool) -> Result<bool, StoreError> {
+        self.write_chunks_of(CHUNK_BYTES, sink)
+    }
+
+    /// Like [`Self::write`], with chunks that end once they have `chunk_bytes`.
+    pub(crate) fn write_chunks_of(
+        &self,
+        chunk_bytes: usize,
+        mut sink: impl FnMut(Vec<u8>) -> bool,
+    ) -> Result<bool, StoreError> {
+        // Protobuf merges concatenated messages, so each chunk is a partial snapshot. The first
+        // begins with the membership.
         let head = Snapshot {
             membership: Some(ClusterSnapshot {
                 members: self.membership.members.clone(),
@@ -73,13 +81,10 @@ impl OutgoingSnapshot {
             }),
             ..Snapshot::default()
         };
-        if !sink(head.encode_to_vec()) {
-            return Ok(false);
-        }
+        let mut chunk = head.encode_to_vec();
 
-        // The others have the objects, whose stored encoding is copied without decoding it.
+        // The stored encoding of the objects is copied without decoding it.
         let view = &self.view;
-        let mut objects = Vec::with_capacity(CHUNK_BYTES);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
             let mut cursor = view.all_rows(family);
             while let Some((key, sealed)) = cursor.next_row()? {
@@ -88,26 +93,23 @@ impl OutgoingSnapshot {
                 })?;
                 let payload = rows::open(view.db(), key, sealed)?.payload;
 
-                // The protobuf field's tag takes at most 2 bytes.
-                let bytes = 2 + encoded_len_varint(payload.len() as u64) + payload.len();
-                if !objects.is_empty() && objects.len() + bytes > CHUNK_BYTES {
-                    if !sink(wrap_chunk(&objects)) {
+                if chunk.len() >= chunk_bytes {
+                    // Leave room for the overshoot, because a buffer that grows is copied.
+                    let next = Vec::with_capacity(2 * chunk_bytes);
+                    if !sink(std::mem::replace(&mut chunk, next)) {
                         return Ok(false);
                     }
-                    objects.clear();
                 }
-                encode_bytes_field(field_of(table), &payload, &mut objects);
+                append_object(table, &payload, &mut chunk);
             }
         }
-        Ok(objects.is_empty() || sink(wrap_chunk(&objects)))
+        Ok(sink(chunk))
     }
 }
 
-/// Wraps encoded objects in a `Snapshot` message.
-fn wrap_chunk(objects: &[u8]) -> Vec<u8> {
-    let mut chunk = Vec::with_capacity(objects.len() + 8);
-    encode_key(FIELD_STORE, WireType::LengthDelimited, &mut chunk);
-    encode_varint(objects.len() as u64, &mut chunk);
-    chunk.extend_from_slice(objects);
-    chunk
+/// Appends a `Snapshot` message that has only this encoded object.
+fn append_object(table: Table, payload: &Vec<u8>, chunk: &mut Vec<u8>) {
+    encode_key(FIELD_STORE, WireType::LengthDelimited, chunk);
+    encode_varint(bytes::encoded_len(field_of(table), payload) as u64, chunk);
+    bytes::encode(field_of(table), payload, chunk);
 }

@@ -108,7 +108,7 @@ fn start_receiver(state_dir: &Arc<StateDir>) -> (Store, Incoming) {
 /// Transfers a snapshot, but does not install it.
 fn transfer(incoming: &Incoming, outgoing: &OutgoingSnapshot) {
     let mut transfer = incoming.begin(&outgoing.metadata()).unwrap();
-    let is_complete = outgoing.write(|chunk| transfer.push(&chunk).is_ok());
+    let is_complete = outgoing.write(|chunk| transfer.push(chunk.into()).is_ok());
     assert!(is_complete.unwrap());
     transfer.finish().unwrap();
 }
@@ -139,7 +139,7 @@ async fn aborted_transfer_leaves_nothing() {
     let (_dir, state_dir) = empty_member();
     let (_, incoming) = start_receiver(&state_dir);
     let mut transfer = incoming.begin(&outgoing.metadata()).unwrap();
-    transfer.push(&concat_chunks(&outgoing).0).unwrap();
+    transfer.push(concat_chunks(&outgoing).0.into()).unwrap();
     assert!(!has_no_remains(&state_dir));
 
     drop(transfer);
@@ -151,10 +151,10 @@ fn snapshot_is_refused_only_while_the_disk_is_full() {
     let (dir, state_dir) = empty_member();
     let (_, incoming) = start_receiver(&state_dir);
     let mut transfer = incoming.begin(&Default::default()).unwrap();
-    transfer.push(&wrap_chunk(&[])).unwrap();
+    transfer.push(Default::default()).unwrap();
 
     let full = FullDisk::at(&state_dir.raft_db());
-    let pushed = transfer.push(&wrap_chunk(&[]));
+    let pushed = transfer.push(Default::default());
     assert!(matches!(pushed, Err(SnapshotError::Full)));
 
     // There is room again, although less than at the start of the first transfer.
@@ -162,7 +162,7 @@ fn snapshot_is_refused_only_while_the_disk_is_full() {
     drop(transfer);
     fs::write(dir.path().join("other"), vec![1; 4 << 20]).unwrap();
     let mut transfer = incoming.begin(&Default::default()).unwrap();
-    transfer.push(&wrap_chunk(&[])).unwrap();
+    transfer.push(Default::default()).unwrap();
 }
 
 /// A directory cannot be renamed to another disk.
@@ -283,7 +283,7 @@ async fn snapshot_round_trips() {
     // The concatenated chunks form one message, as SwarmKit reads it.
     let (encoded, count) = concat_chunks(&outgoing);
     // The configs alone have 800 kB, which takes several chunks.
-    assert!(count > 3, "{count}");
+    assert!(count >= 3, "{count}");
     let message = Snapshot::decode(encoded.as_slice()).unwrap();
     let objects = message.store.unwrap();
     assert_eq!((objects.configs.len(), objects.tasks.len()), (400, 400));
@@ -518,8 +518,8 @@ fn install_in_chunks(
     let (_, incoming) = start_receiver(state_dir);
     let mut transfer = incoming.begin(metadata)?;
     for chunk in encoded.chunks(bytes) {
-        transfer.push(&[])?;
-        transfer.push(chunk)?;
+        transfer.push(Default::default())?;
+        transfer.push(chunk.to_vec().into())?;
     }
     transfer.finish()?;
     assert!(is_installed(&incoming, metadata.index(), metadata.term()));
@@ -827,7 +827,9 @@ fn oversized_chunk_is_refused() {
     let (_dir, state_dir) = empty_member();
     let (_, incoming) = start_receiver(&state_dir);
     let mut transfer = incoming.begin(&Default::default()).unwrap();
-    let error = transfer.push(&vec![7; CHUNK_BYTES_MAX + 1]).unwrap_err();
+    let error = transfer
+        .push(vec![7; CHUNK_BYTES_MAX + 1].into())
+        .unwrap_err();
     assert!(error.to_string().contains("chunk too large"), "{error}");
 }
 
@@ -850,12 +852,12 @@ fn only_an_invalid_object_makes_a_snapshot_corrupt() {
 #[tokio::test]
 async fn snapshot_with_a_refused_chunk_or_a_corrupt_row_is_not_sent_in_full() {
     let store = TestStore::new();
-    for id in ["a", "b"] {
-        let create = |tx: &mut Tx| tx.create(config(id, CHUNK_BYTES / 2));
+    for id in ["a", "b", "c"] {
+        let create = |tx: &mut Tx| tx.create(config(id, CHUNK_BYTES));
         store.update(create).await.unwrap();
     }
 
-    // The membership and each config have a chunk of their own.
+    // Each config has a chunk of its own.
     for refused in 1..=3 {
         let mut sent = 0;
         let is_complete = OutgoingSnapshot::from_store(&store).unwrap().write(|_| {

@@ -26,6 +26,9 @@ use crate::storage::tables::{Action, AnyObject, Table, rows};
 /// RocksDB inserts adjacent keys much faster.
 pub(in crate::storage) const INDEX_ENTRIES_PER_BATCH: usize = 1 << 15;
 
+/// An estimate of what a row's key and seal add to its object.
+const ROW_OVERHEAD_BYTES: usize = 128;
+
 /// A writer that fills an empty database. Its writes are durable only after [`Db::flush`].
 pub(in crate::storage) struct Loader {
     db: Arc<Db>,
@@ -66,7 +69,8 @@ impl Loader {
         objects: Vec<(Table, Bytes)>,
     ) -> Result<(), ReplayError> {
         let db = self.db.clone();
-        let mut changes = db.changes();
+        let row_bytes = objects.iter().map(|it| it.1.len() + ROW_OVERHEAD_BYTES);
+        let mut changes = db.changes_with_capacity(row_bytes.sum());
         for (table, payload) in objects {
             let object = AnyObject::decode(table, &payload)?;
             let change = TxChange::new(Action::Create, object, payload, None)?;

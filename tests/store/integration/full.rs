@@ -217,7 +217,7 @@ fn send_chunks(incoming: &Incoming) -> Result<Transfer, SnapshotError> {
             }),
             ..Snapshot::default()
         };
-        transfer.push(&chunk.encode_to_vec())?;
+        transfer.push(chunk.encode_to_vec().into())?;
     }
     Ok(transfer)
 }
@@ -255,7 +255,10 @@ fn snapshot_that_meets_a_full_disk_changes_nothing_and_can_be_sent_again() {
     // Another program fills the disk for a moment, and keeps some of it.
     let mut transfer = send_chunks(&incoming).expect("space was freed");
     disk.fill_leaving(0);
-    assert!(matches!(transfer.push(&[]), Err(SnapshotError::Full)));
+    assert!(matches!(
+        transfer.push(Default::default()),
+        Err(SnapshotError::Full)
+    ));
     drop(transfer);
     free_space("other program");
     disk.fill_leaving(180 << 20);

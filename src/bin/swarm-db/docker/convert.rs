@@ -247,7 +247,9 @@ impl Converter {
         for (number, chunk) in data.chunks(BATCH_BYTES).enumerate() {
             let done = (number * BATCH_BYTES) as u64;
             self.progress.show("snapshot", done, data.len() as u64);
-            transfer.push(chunk).map_err(snapshot_error)?;
+            transfer
+                .push(data.slice_ref(chunk))
+                .map_err(snapshot_error)?;
         }
         transfer.finish().map_err(snapshot_error)?;
 
