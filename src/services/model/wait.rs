@@ -224,7 +224,7 @@ pub(crate) struct Wait {
     /// Whether the operator has ordered the wait, by draining the node with the task's data.
     pub is_planned: bool,
     /// The results of the filters, if the task is pending and the nodes were examined.
-    pub survey: Option<Survey>,
+    pub survey: Option<Arc<Survey>>,
 }
 
 impl Wait {

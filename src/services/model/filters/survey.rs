@@ -1,6 +1,6 @@
 //! The results of the placement filters on all nodes for one task, grouped by reason.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -43,11 +43,11 @@ pub(crate) struct ExampleNode {
 }
 
 impl ExampleNode {
-    /// Returns the sort key: the missing amount of each resource, then the node ID.
-    fn sort_key(&self) -> (Vec<i128>, &str) {
-        let shortages = self.shortages.iter();
-        let missing = shortages.map(|shortage| shortage.needed - shortage.free);
-        (missing.collect(), &self.node.id)
+    /// Compares by the missing amount of each resource, and then by the node ID.
+    fn rank(&self, other: &ExampleNode) -> Ordering {
+        let missing = |shortage: &Shortage| shortage.needed - shortage.free;
+        let [own, others] = [self, other].map(|it| it.shortages.iter().map(missing));
+        own.cmp(others).then(self.node.id.cmp(&other.node.id))
     }
 }
 
@@ -100,7 +100,7 @@ impl RejectionGroup {
     fn add_example(&mut self, example: ExampleNode) {
         let at = self
             .examples
-            .partition_point(|other| other.sort_key() <= example.sort_key());
+            .partition_point(|other| other.rank(&example).is_le());
         if at < EXAMPLES_MAX {
             self.examples.insert(at, example);
             self.examples.truncate(EXAMPLES_MAX);

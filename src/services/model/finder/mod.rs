@@ -63,6 +63,8 @@ pub(crate) struct Waits<'a> {
     /// Whether to search for the remedies that take much work to find.
     is_thorough: bool,
     examined_nodes: Cell<usize>,
+    /// The last survey of all nodes for each service ID. Replicas mostly have equal requirements.
+    surveys: RefCell<HashMap<String, (Requirements, Arc<Survey>)>>,
     readiness: Readiness,
 }
 
@@ -75,6 +77,7 @@ impl<'a> Waits<'a> {
             volumes: RefCell::new(Loader::new(view)),
             is_thorough: true,
             examined_nodes: Cell::new(0),
+            surveys: RefCell::default(),
             readiness: Readiness::at(now),
         }
     }
@@ -388,7 +391,7 @@ impl<'a> Waits<'a> {
         service: &Service,
         task: &Task,
         old: Option<&Task>,
-        results: &mut Option<Survey>,
+        results: &mut Option<Arc<Survey>>,
     ) -> Result<Found, StoreError> {
         let decision = self.decide(task)?;
         if let Some(found) = self.for_data(service, &decision) {
@@ -491,22 +494,35 @@ impl<'a> Waits<'a> {
         needs: &Requirements,
         vacated: Option<&Task>,
         taken: &BTreeSet<String>,
-    ) -> Result<Option<Survey>, StoreError> {
+    ) -> Result<Option<Arc<Survey>>, StoreError> {
         if vacated.is_none() && (taken.is_empty() || !is_refused(task)) {
             let from_scheduler = self.scheduler.and_then(|survey| survey(task));
             if from_scheduler.is_some() || !is_refused(task) {
-                return Ok(from_scheduler);
+                return Ok(from_scheduler.map(Arc::new));
             }
+        }
+
+        let is_general = vacated.is_none() && taken.is_empty() && task.node_id.is_empty();
+        let mut surveys = self.surveys.borrow_mut();
+        if let Some((known, found)) = surveys.get(&task.service_id)
+            && is_general
+            && known == needs
+        {
+            return Ok(Some(Arc::clone(found)));
         }
 
         let skip =
             |id: &str| taken.contains(id) || (!task.node_id.is_empty() && task.node_id != id);
-        let run = |nodes: &Nodes| Some(survey(nodes, &task.service_id, needs, skip));
-        if needs.depends_on_usage() {
-            Usage::examine(self.view, needs, vacated, |usage| Ok(run(usage.nodes())))
+        let run = |nodes: &Nodes| Arc::new(survey(nodes, &task.service_id, needs, skip));
+        let found = if needs.depends_on_usage() {
+            Usage::examine(self.view, needs, vacated, |usage| Ok(run(usage.nodes())))?
         } else {
-            EmptyNodes::read(self.view, |nodes| run(&nodes.0))
+            EmptyNodes::read(self.view, |nodes| run(&nodes.0))?
+        };
+        if is_general {
+            surveys.insert(task.service_id.clone(), (needs.clone(), Arc::clone(&found)));
         }
+        Ok(Some(found))
     }
 
     fn decide(&self, task: &Task) -> Result<Decision, StoreError> {
