@@ -73,14 +73,20 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-async fn records(context: &mut Context) -> anyhow::Result<ListLocalVolumesResponse> {
-    let response = context.nodes.list_local_volumes(ListLocalVolumesRequest {});
+/// Returns the records of at least the volumes with these `names`, or else of all.
+async fn records(
+    context: &mut Context,
+    names: Vec<String>,
+) -> anyhow::Result<ListLocalVolumesResponse> {
+    let response = context
+        .nodes
+        .list_local_volumes(ListLocalVolumesRequest { names });
     Ok(response.await?.into_inner())
 }
 
 async fn list(context: &mut Context) -> anyhow::Result<()> {
     let names = Names::load(context).await?;
-    let response = records(context).await?;
+    let response = records(context, Vec::new()).await?;
 
     let rows = response.volumes.iter().flat_map(|volume| {
         volume.copies.iter().map(|copy| {
@@ -150,14 +156,10 @@ async fn release(
     }
 
     let names = Names::load(context).await?;
-    let listed = records(context).await?;
-    let node_id = match node {
-        Some(reference) => find_holder(&names, &listed, &reference)?,
-        None => String::new(),
-    };
+    let listed = records(context, volumes.clone()).await?;
 
     // Check all names first, so that a typo releases nothing.
-    let before = listed.volumes;
+    let before = &listed.volumes;
     let is_recorded = |name: &String| {
         before.iter().any(|volume| volume.name == *name)
             || listed.volumes_with_device.contains(name)
@@ -169,6 +171,10 @@ async fn release(
     if let Some(name) = volumes.iter().find(|name| !is_recorded(name)) {
         bail!("record of volume {name} not found; see `swarmctl volume ls`");
     }
+    let node_id = match node {
+        Some(reference) => find_holder(&names, &listed, &reference)?,
+        None => String::new(),
+    };
 
     for name in volumes {
         let request = ReleaseVolumeRequest {
@@ -179,7 +185,7 @@ async fn release(
 
         for volume in &response.released {
             for copy in &volume.copies {
-                let effect = effect_of_release(&names, &before, volume, copy);
+                let effect = effect_of_release(&names, before, volume, copy);
                 let node = node_name(&names, copy);
                 let service = &copy.service;
                 let slot = volume.slot;
@@ -218,7 +224,7 @@ fn find_holder(
     let ids: Vec<String> = ids.into_iter().collect();
     match ids.as_slice() {
         [id] => Ok(id.clone()),
-        [] => bail!("no volume is recorded on node {reference}; see `swarmctl volume ls`"),
+        [] => bail!("no such volume is recorded on node {reference}; see `swarmctl volume ls`"),
         ids => bail!(
             "several nodes are named {reference}; use an ID: {}",
             ids.join(", ")
@@ -226,7 +232,7 @@ fn find_holder(
     }
 }
 
-/// Says what a task does without `copy`, one of the copies in `released`. `before` has all records
+/// Says what a task does without `copy`, one of the copies in `released`. `before` has the records
 /// from before the release.
 fn effect_of_release(
     names: &Names,
@@ -257,7 +263,7 @@ pub async fn homes_on(
 ) -> anyhow::Result<BTreeMap<(String, u64), Vec<String>>> {
     let response = match context
         .nodes
-        .list_local_volumes(ListLocalVolumesRequest {})
+        .list_local_volumes(ListLocalVolumesRequest::default())
         .await
     {
         // The leader is a Docker Engine, which does not record where volumes are.
@@ -281,7 +287,7 @@ pub async fn homes_on(
 /// name.
 pub async fn holders(context: &mut Context, reference: &str) -> anyhow::Result<BTreeSet<String>> {
     let names = Names::load(context).await?;
-    let volumes = records(context).await?.volumes;
+    let volumes = records(context, Vec::new()).await?.volumes;
     Ok(local_holders(&names, &volumes, reference))
 }
 

@@ -149,7 +149,10 @@ async fn homes_on(backends: &Backends, node_id: &str) -> Result<BTreeMap<String,
     }
 
     let mut nodes = NodesClient::new(client.channel()).max_decoding_message_size(usize::MAX);
-    let volumes = match nodes.list_local_volumes(ListLocalVolumesRequest {}).await {
+    let volumes = match nodes
+        .list_local_volumes(ListLocalVolumesRequest::default())
+        .await
+    {
         // The leader is a Docker Engine, which records no homes.
         Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
         response => response?.into_inner().volumes,

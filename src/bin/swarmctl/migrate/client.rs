@@ -309,7 +309,10 @@ impl Client {
 
         let mut nodes =
             NodesClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let volumes = match nodes.list_local_volumes(ListLocalVolumesRequest {}).await {
+        let volumes = match nodes
+            .list_local_volumes(ListLocalVolumesRequest::default())
+            .await
+        {
             Err(status) if status.code() == Code::Unimplemented => Vec::new(),
             response => response?.into_inner().volumes,
         };

@@ -29,7 +29,6 @@ use crate::identity::pki::root_ca::DEFAULT_NODE_LIFETIME;
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
 use crate::services::controllers::orphans;
-use crate::services::model::volumes::stored;
 use crate::services::model::{cluster, drain};
 use crate::services::rpc::ca::history::certificate_not_after;
 use crate::services::rpc::ca::rotation::request_renewal;
@@ -392,17 +391,10 @@ impl Nodes for ControlService {
 
     async fn list_local_volumes(
         &self,
-        _request: Request<ListLocalVolumesRequest>,
+        request: Request<ListLocalVolumesRequest>,
     ) -> Result<Response<ListLocalVolumesResponse>, Status> {
-        let read = |tx: &ReadTx| {
-            let devices = tx.find_records(Query::<VolumeDevice>::all())?;
-            Ok(ListLocalVolumesResponse {
-                volumes: stored::list(tx, Query::all(), |_| true)?,
-                cluster_volumes: super::cluster_volumes::list(tx)?,
-                volumes_with_device: devices.into_iter().map(|it| it.record.name).collect(),
-            })
-        };
-        Ok(self.list(read).await?)
+        let names = request.into_inner().names;
+        Ok(self.list(|tx| super::volumes::list(tx, names)).await?)
     }
 
     async fn release_volume(

@@ -1,12 +1,14 @@
-//! The requests that move the homes of stateful tasks: releasing a volume and replacing a node.
+//! The requests that list and move the homes of stateful tasks: releasing a volume and replacing a node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster_volumes;
 use crate::api::admin::awaited_volume::State;
 use crate::api::admin::{
-    AwaitedVolume, ForgetVolumeRequest, LocalVolume, ReleaseVolumeRequest, ReleaseVolumeResponse,
-    TransferVolumesRequest, TransferVolumesResponse, VolumeDevice,
+    AwaitedVolume, ForgetVolumeRequest, ListLocalVolumesResponse, LocalVolume,
+    ReleaseVolumeRequest, ReleaseVolumeResponse, TransferVolumesRequest, TransferVolumesResponse,
+    VolumeDevice,
 };
 use crate::api::naming::{describe_volumes, node_display_name};
 use crate::api::pair;
@@ -21,7 +23,7 @@ use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::{awaited, pin, stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::{ControlService, fetch, required};
-use crate::storage::{By, Derived as _, Lookup, Query, Source as _, StoreError, Tx};
+use crate::storage::{By, Derived as _, Lookup, Query, ReadTx, Source as _, StoreError, Tx};
 
 /// Number of records per transaction. Each may bring the rewrite of a task.
 const RECORDS_PER_TRANSACTION: usize = 32;
@@ -36,6 +38,26 @@ enum Edit {
     MoveTo(Box<Node>),
     /// The data stays on its host, which has joined again as this node.
     Rejoin(Box<Node>),
+}
+
+/// Lists the cluster volumes, and the records of the local volumes with these `names`, or else of all.
+pub(super) fn list(view: &ReadTx, names: Vec<String>) -> ControlResult<ListLocalVolumesResponse> {
+    let (mut volumes, mut devices) = (Vec::new(), Vec::new());
+    if names.is_empty() {
+        volumes = stored::list(view, Query::all(), |_| true)?;
+        let stored = view.find_records(Query::<VolumeDevice>::all())?;
+        devices.extend(stored.into_iter().map(|it| it.record));
+    }
+    for name in BTreeSet::from_iter(names) {
+        volumes.extend(stored::list(view, Query::volumes_named(&name), |_| true)?);
+        devices.extend(view.get_record::<VolumeDevice>(&name)?);
+    }
+
+    Ok(ListLocalVolumesResponse {
+        volumes,
+        cluster_volumes: cluster_volumes::list(view)?,
+        volumes_with_device: devices.into_iter().map(|it| it.name).collect(),
+    })
 }
 
 /// Releases the local and the cluster volume of a name. Fails if it can release neither.
