@@ -21,6 +21,8 @@ use swarm_manager::api::types::*;
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// After this time, the error of a task that waits gives the cause in detail.
 const LONG_WAIT: Duration = Duration::from_secs(31);
+/// The time in which a manager deals with the tasks of a node that has gone down.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(10);
 /// The number of concurrent requests that fill a cluster. The measured ones are sequential.
 const CALLERS: usize = 32;
 const DATABASES: usize = 20;
@@ -29,6 +31,9 @@ const VOLUMES_PER_SERVICE: usize = 10;
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Case {
     FullHost,
+    FullNodes,
+    RemoveDatabaseHost,
+    NetworksAmongServices,
     OldVolumes,
     ReleaseVolumes,
     RemoveNodes,
@@ -47,18 +52,22 @@ pub enum Growth {
 impl Case {
     pub fn size(self) -> usize {
         match self {
-            Case::FullHost => 200,
+            Case::FullHost | Case::FullNodes => 200,
+            Case::RemoveDatabaseHost => 1_000,
             Case::OldVolumes => 30_000,
             Case::ReleaseVolumes => 1_000,
             Case::RemoveNodes => 3_000,
-            Case::CreateNetworks | Case::ManyServices => 2_000,
+            Case::CreateNetworks | Case::ManyServices | Case::NetworksAmongServices => 2_000,
             Case::LongHistory => 40_000,
         }
     }
 
     pub fn growth(self) -> Growth {
         match self {
-            Case::OldVolumes | Case::ManyServices | Case::LongHistory => Growth::Constant,
+            Case::OldVolumes
+            | Case::ManyServices
+            | Case::NetworksAmongServices
+            | Case::LongHistory => Growth::Constant,
             _ => Growth::Linear,
         }
     }
@@ -72,7 +81,10 @@ impl Case {
 
     pub async fn run(self, subject: &Subject, size: usize) -> Result<Vec<Cost>> {
         Ok(match self {
-            Case::FullHost => vec![full_host(subject, size).await?],
+            Case::FullHost => vec![full_nodes(subject, size, 1, 1).await?],
+            Case::FullNodes => vec![full_nodes(subject, size, 10, size).await?],
+            Case::RemoveDatabaseHost => vec![remove_database_host(subject, size).await?],
+            Case::NetworksAmongServices => vec![networks_among_services(subject, size).await?],
             Case::OldVolumes => old_volumes(subject, size).await?,
             Case::ReleaseVolumes => vec![release_volumes(subject, size).await?],
             Case::RemoveNodes => vec![remove_nodes(subject, size).await?],
@@ -83,13 +95,14 @@ impl Case {
     }
 }
 
-/// Lists all tasks, while `count` services fill the only node and as many wait for it.
-async fn full_host(subject: &Subject, count: usize) -> Result<Cost> {
-    let fleet = subject.add_nodes(1).await?;
+/// Lists all tasks, while `count` services fill all `nodes` and as many wait for them.
+async fn full_nodes(subject: &Subject, count: usize, replicas: u64, nodes: usize) -> Result<Cost> {
+    let fleet = subject.add_nodes(nodes).await?;
     let node = get_node(subject, fleet.node_ids()).await?;
-    let share = node.description().resources().memory_bytes / count as i64;
+    let tasks_per_node = count * replicas as usize / nodes;
+    let share = node.description().resources().memory_bytes / tasks_per_node as i64;
     let reserving = |_| {
-        let mut spec = service_spec(1, bare_container(), None);
+        let mut spec = service_spec(replicas, bare_container(), None);
         let task = spec.task.get_or_insert_default();
         let resources = task.resources.get_or_insert_default();
         resources.reservations.get_or_insert_default().memory_bytes = share;
@@ -101,9 +114,33 @@ async fn full_host(subject: &Subject, count: usize) -> Result<Cost> {
     tokio::time::sleep(LONG_WAIT).await;
     ensure!(running_tasks(subject, &waiting).await? == 0, "not full");
 
-    let work = format!("/tasks, while {count} services wait for a full host");
+    let work = format!("/tasks, while {count} services of {replicas} wait for {nodes} full nodes");
     let list = async || subject.get("/tasks").await;
     subject.average_cost(work, list).await
+}
+
+/// Removes the only node, which is down and has the data of `count` services.
+async fn remove_database_host(subject: &Subject, count: usize) -> Result<Cost> {
+    let fleet = subject.add_nodes(1).await?;
+    start_services(subject, count, |number| with_volumes(number..number + 1)).await?;
+    let id = get_node(subject, fleet.node_ids()).await?.id;
+    fleet.stop().await;
+    wait_until_down(subject, 1).await?;
+    tokio::time::sleep(REPLACEMENT_TIME).await;
+
+    let args = ["node", "rm", &id];
+    let work = format!("docker node rm, with {count} databases");
+    subject.cost(work, subject.run_docker(&args)).await
+}
+
+async fn networks_among_services(subject: &Subject, count: usize) -> Result<Cost> {
+    const NETWORKS: usize = 20;
+    let _fleet = subject.add_nodes(count / 10).await?;
+    start_services(subject, count, |_| service_spec(1, bare_container(), None)).await?;
+
+    let cost = create_networks(subject, NETWORKS).await?;
+    let work = format!("{}, among {count} services", cost.work);
+    Ok(Cost { work, ..cost })
 }
 
 /// Polls as Traefik does, and diagnoses the cluster, while databases wait for their drained host.
@@ -137,6 +174,11 @@ async fn old_volumes(subject: &Subject, count: usize) -> Result<Vec<Cost>> {
     let doctor = async || Ok(monitor.diagnose(DiagnoseRequest::default()).await?);
     let metrics = async || subject.manager().metric("swarm").await;
     let page = async || subject.get_status_page().await;
+    let mut released = 0..count;
+    let release = async || {
+        let name = volume_name(released.next().context("no volume is left")?);
+        subject.run_client(&["volume", "release", &name]).await
+    };
 
     let work = |name| format!("{name}, with {count} old volumes");
     Ok(vec![
@@ -144,6 +186,7 @@ async fn old_volumes(subject: &Subject, count: usize) -> Result<Vec<Cost>> {
         subject.average_cost(work("Doctor"), doctor).await?,
         subject.average_cost(work("Metrics"), metrics).await?,
         subject.average_cost(work("The page"), page).await?,
+        subject.average_cost(work("A release"), release).await?,
     ])
 }
 
@@ -174,16 +217,7 @@ async fn remove_nodes(subject: &Subject, count: usize) -> Result<Cost> {
     fleet.stop().await;
 
     // Only in a large cluster would the nodes' timeouts otherwise fall into the measurement.
-    retry(TIMEOUT, async || {
-        let request = ListNodesRequest::default();
-        let listed = subject.control.clone().list_nodes(request).await?;
-        let nodes = listed.into_inner().nodes;
-        let is_down = |node: &&Node| node.status().state() == node_status::State::Down;
-        let down = nodes.iter().filter(is_down).count();
-        ensure!(down >= count, "{down} of {count} nodes are down");
-        Ok(())
-    })
-    .await?;
+    wait_until_down(subject, count).await?;
 
     let remove = async {
         for node_id in ids {
@@ -305,16 +339,21 @@ async fn create_services(
     requests.buffer_unordered(CALLERS).try_collect().await
 }
 
-/// Like [`create_services`], and waits until each service runs its only task.
+/// Like [`create_services`], and waits until each service runs all its tasks.
 async fn start_services(
     subject: &Subject,
     count: usize,
     spec: impl Fn(usize) -> ServiceSpec,
 ) -> Result<Vec<String>> {
+    let replicas = |number| match spec(number).mode {
+        Some(service_spec::Mode::Replicated(mode)) => mode.replicas,
+        _ => 0,
+    };
+    let tasks: u64 = (0..count).map(replicas).sum();
     let ids = create_services(subject, count, spec).await?;
     retry(TIMEOUT, async || {
         let running = running_tasks(subject, &ids).await?;
-        ensure!(running == count as u64, "{running} of {count} tasks run");
+        ensure!(running == tasks, "{running} of {tasks} tasks run");
         Ok(())
     })
     .await?;
@@ -327,6 +366,19 @@ async fn running_tasks(subject: &Subject, service_ids: &[String]) -> Result<u64>
     let response = control.list_service_statuses(ListServiceStatusesRequest { services });
     let statuses = response.await?.into_inner().statuses;
     Ok(statuses.iter().map(|status| status.running_tasks).sum())
+}
+
+async fn wait_until_down(subject: &Subject, count: usize) -> Result<()> {
+    retry(TIMEOUT, async || {
+        let request = ListNodesRequest::default();
+        let listed = subject.control.clone().list_nodes(request).await?;
+        let nodes = listed.into_inner().nodes;
+        let is_down = |node: &&Node| node.status().state() == node_status::State::Down;
+        let down = nodes.iter().filter(is_down).count();
+        ensure!(down >= count, "{down} of {count} nodes are down");
+        Ok(())
+    })
+    .await
 }
 
 /// Returns the first of these nodes, once it is ready.

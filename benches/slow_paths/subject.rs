@@ -112,11 +112,18 @@ impl Subject {
 
     /// Runs the manager's own command-line client: `swarmctl` or `docker`.
     pub async fn run_client(&self, args: &[&str]) -> Result<()> {
-        let program = if self.manager().is_engine() {
-            "docker".into()
+        if self.manager().is_engine() {
+            self.run_docker(args).await
         } else {
-            self.args.program("swarmctl")?
-        };
+            self.run(self.args.program("swarmctl")?, args).await
+        }
+    }
+
+    pub async fn run_docker(&self, args: &[&str]) -> Result<()> {
+        self.run("docker".into(), args).await
+    }
+
+    async fn run(&self, program: PathBuf, args: &[&str]) -> Result<()> {
         let host = format!("unix://{}", self.docker_socket.display());
         let output = Command::new(&program)
             .args(args)
