@@ -91,10 +91,10 @@ fn task(number: u64) -> Task {
             runtime: Some(Runtime::Container(container)),
             ..Default::default()
         })),
-        service_annotations: Some(Annotations {
+        service_annotations: Some(Shared::new(Annotations {
             name: format!("service-{}", number / TASKS_PER_SERVICE),
             ..Default::default()
-        }),
+        })),
         ..Default::default()
     }
 }

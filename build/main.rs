@@ -25,9 +25,10 @@ const SERVED_PACKAGES: [&str; 2] = ["docker.swarmkit.v1", "swarmmanager.v1"];
 const RAFTPB_PATH: &str = "crate::api::raftpb";
 
 /// The fields whose type is wrapped in `Shared`.
-const SHARED_FIELDS: [&str; 3] = [
+const SHARED_FIELDS: [&str; 4] = [
     ".docker.swarmkit.v1.NetworkAttachment.network",
     ".docker.swarmkit.v1.ServiceSpec.task",
+    ".docker.swarmkit.v1.Task.service_annotations",
     ".docker.swarmkit.v1.Task.spec",
 ];
 

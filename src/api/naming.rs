@@ -157,7 +157,7 @@ mod tests {
         Task {
             id: "taskID".to_owned(),
             annotations,
-            service_annotations: named("theservice"),
+            service_annotations: named("theservice").map(crate::api::types::Shared::new),
             slot,
             node_id: node_id.to_owned(),
             ..Default::default()

@@ -73,7 +73,9 @@ impl Redact for Task {
             return;
         }
         self.spec.iter_mut().for_each(blank_task);
-        self.service_annotations.iter_mut().for_each(blank_command);
+        if let Some(annotations) = &mut self.service_annotations {
+            blank_command(annotations);
+        }
         redact_error(self, HIDDEN_ERROR);
         // The labels hold the error of the task's predecessor.
         self.annotations.get_or_insert_default().labels.clear();

@@ -19,8 +19,8 @@ use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{
     Annotations, ContainerSpec, Extension, InternalRaftRequest, Meta, Node, RaftMember,
-    ReplicatedService, Resource, Secret, SecretSpec, Snapshot, StoreAction, StoreActionKind, Task,
-    TaskState, task_spec,
+    ReplicatedService, Resource, Secret, SecretSpec, Shared, Snapshot, StoreAction,
+    StoreActionKind, Task, TaskState, task_spec,
 };
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::dir::state_dir::StateDir;
@@ -277,7 +277,7 @@ fn create_manager_with_tasks(dir: &Path) {
             id: id.into(),
             meta: Some(meta),
             service_id: "db-service".into(),
-            service_annotations: Some(annotations.clone()),
+            service_annotations: Some(Shared::new(annotations.clone())),
             slot,
             node_id: node_id.into(),
             ..Task::default()

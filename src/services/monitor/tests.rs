@@ -764,10 +764,10 @@ async fn add_task(store: &Store, state: TaskState, seconds: i64) -> Arc<Task> {
     let task = Task {
         id: crate::api::ids::new_id(),
         service_id: "web".into(),
-        service_annotations: Some(Annotations {
+        service_annotations: Some(Shared::new(Annotations {
             name: "web".into(),
             ..Default::default()
-        }),
+        })),
         slot: 1,
         desired_state: desired.into(),
         status: Some(TaskStatus {

@@ -98,7 +98,7 @@ fn indexed_objects(number: u64, name: &str) -> (Service, Network, Secret, Task) 
     };
     let mut task = typical_task(number);
     task.service_id = service.id.clone();
-    task.service_annotations = annotations(name);
+    task.service_annotations = annotations(name).map(Shared::new);
     (service, network, secret, task)
 }
 

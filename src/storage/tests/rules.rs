@@ -161,7 +161,7 @@ async fn tasks_are_found_by_their_secret_their_config_and_a_very_long_name() {
             runtime: Some(task_spec::Runtime::Container(container)),
             ..Default::default()
         })),
-        service_annotations: annotations(&"long".repeat(1000)),
+        service_annotations: annotations(&"long".repeat(1000)).map(Shared::new),
         ..task("user", "s", 1)
     };
     create(&store, user).await;

@@ -75,12 +75,12 @@ async fn tasks_are_found_by_derived_name() {
     let store = TestStore::new();
     let global = Task {
         node_id: "n".into(),
-        service_annotations: annotations("s"),
+        service_annotations: annotations("s").map(Shared::new),
         ..task("t", "svc", 0)
     };
     create(&store, global).await;
     let slotted = Task {
-        service_annotations: annotations("theservice"),
+        service_annotations: annotations("theservice").map(Shared::new),
         ..task("taskID", "svc", 10)
     };
     create(&store, slotted).await;

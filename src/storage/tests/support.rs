@@ -48,7 +48,7 @@ pub(crate) fn task(id: &str, service_id: &str, slot: u64) -> Task {
         id: id.into(),
         service_id: service_id.into(),
         slot,
-        service_annotations: annotations(&format!("name-of-{service_id}")),
+        service_annotations: annotations(&format!("name-of-{service_id}")).map(Shared::new),
         ..Default::default()
     }
 }

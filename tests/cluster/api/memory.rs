@@ -19,12 +19,24 @@ mod slow {
     /// The limit on the size of a raft log entry.
     const ENTRY_BYTES_MAX: u64 = 1536 << 10;
 
+    /// The part of a spec that is large.
+    #[derive(Clone, Copy)]
+    enum Bulk {
+        Variables,
+        Labels,
+    }
+
     /// Returns a service that no node may run, so that the manager's own agent holds no task.
-    fn spec(bytes: usize, replicas: u64, revision: u32) -> ServiceSpec {
-        let variable = |number| format!("V{number}_{revision}={}", "x".repeat(10_000));
+    fn spec(bulk: Bulk, bytes: usize, replicas: u64, revision: u32) -> ServiceSpec {
+        let pair = |number| (format!("V{number}_{revision}"), "x".repeat(10_000));
+        let (variables, labels) = match bulk {
+            Bulk::Variables => (bytes / 10_000, 0),
+            Bulk::Labels => (1, bytes / 10_000),
+        };
+        let variable = |(name, value)| format!("{name}={value}");
         let container = ContainerSpec {
             image: "image".into(),
-            env: (0..bytes / 10_000).map(variable).collect(),
+            env: (0..variables).map(pair).map(variable).collect(),
             ..Default::default()
         };
         let task = TaskSpec {
@@ -38,6 +50,7 @@ mod slow {
         ServiceSpec {
             annotations: Some(Annotations {
                 name: "large".into(),
+                labels: (0..labels).map(pair).collect(),
                 ..Default::default()
             }),
             task: Some(Shared::new(task)),
@@ -70,11 +83,11 @@ mod slow {
         kib << 10
     }
 
-    async fn create_and_update(bytes: usize, replicas: u64) {
+    async fn create_and_update(bulk: Bulk, bytes: usize, replicas: u64) {
         let manager = Swarmd::start(&["--raft-tick=1s"]);
         let mut control = manager.control().await;
         let request = CreateServiceRequest {
-            spec: Some(spec(bytes, replicas, 1)),
+            spec: Some(spec(bulk, bytes, replicas, 1)),
         };
         let created = control.create_service(request).await.unwrap();
         let service_id = created.into_inner().service.unwrap().id;
@@ -89,7 +102,7 @@ mod slow {
         let request = UpdateServiceRequest {
             service_id,
             service_version: service.service.unwrap().meta.unwrap().version,
-            spec: Some(spec(bytes, replicas, 2)),
+            spec: Some(spec(bulk, bytes, replicas, 2)),
             ..Default::default()
         };
         control.update_service(request).await.unwrap();
@@ -105,12 +118,18 @@ mod slow {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-slow"]
     async fn replicas_of_a_large_spec_fit_into_the_stated_memory() {
-        create_and_update(70_000, 3000).await;
+        create_and_update(Bulk::Variables, 70_000, 3000).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-slow"]
     async fn replicas_of_the_largest_spec_fit_into_the_stated_memory() {
-        create_and_update(700_000, 2300).await;
+        create_and_update(Bulk::Variables, 700_000, 2300).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-slow"]
+    async fn replicas_with_large_labels_fit_into_the_stated_memory() {
+        create_and_update(Bulk::Labels, 300_000, 2300).await;
     }
 }

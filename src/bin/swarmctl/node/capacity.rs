@@ -86,10 +86,10 @@ mod tests {
         Task {
             id: format!("id{slot}"),
             slot,
-            service_annotations: Some(Annotations {
+            service_annotations: Some(Shared::new(Annotations {
                 name: "db".into(),
                 ..Default::default()
-            }),
+            })),
             spec: Some(Shared::new(TaskSpec {
                 resources: Some(ResourceRequirements {
                     reservations: resources(0, memory_bytes),

@@ -14,7 +14,7 @@ use crate::api::task::{
     is_disconnected, is_down, is_down_drained_or_removed, is_drained, is_failing_to_prepare,
     is_global, is_job, is_runnable, is_terminal, observed_state,
 };
-use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Task, TaskStatus};
+use crate::api::types::{Cluster, Endpoint, Meta, Node, Service, Shared, Task, TaskStatus};
 use crate::api::{pair, time};
 use crate::services::model::facts::{
     StopKind, TaskFacts, record_run, was_evicted, was_interrupted,
@@ -123,7 +123,7 @@ impl TaskFactory {
             service_id: service.id.clone(),
             slot,
             node_id: node_id.to_owned(),
-            service_annotations: spec.annotations,
+            service_annotations: spec.annotations.map(Shared::new),
             status: Some(TaskStatus {
                 state: NEW,
                 timestamp: Some(self.now),
@@ -344,7 +344,7 @@ mod tests {
 
         // The task has a copy of each part of the service's spec.
         let spec = service.spec.clone().unwrap_or_default();
-        assert_eq!(task.service_annotations, spec.annotations);
+        assert_eq!(task.service_annotations(), spec.annotations());
         assert_eq!(task.spec, spec.task);
         assert_eq!(task.spec_version, service.spec_version);
         assert_eq!(task.endpoint().spec, spec.endpoint);

@@ -101,7 +101,7 @@ fn put_replica(tx: &mut Tx, spec: ServiceSpec, node_id: &str) -> Result<(), Stor
     let mut replica = Task {
         slot: 1,
         spec: spec.task.clone(),
-        service_annotations: named(name),
+        service_annotations: named(name).map(Shared::new),
         ..task(name, name, node_id, TaskState::Running)
     };
     if node_id.is_empty() {

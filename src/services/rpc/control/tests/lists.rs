@@ -182,7 +182,7 @@ async fn stack_filter_includes_tasks_of_removed_services() {
     spec.annotations = labelled("web", &label("live"));
     let service = env.create(spec).await;
     let in_stack = |id: &str, service_id: &str, stack| Task {
-        service_annotations: labelled("web", &label(stack)),
+        service_annotations: labelled("web", &label(stack)).map(Shared::new),
         ..task(id, service_id, "n1", TaskState::Running)
     };
     env.put([
@@ -207,7 +207,7 @@ async fn tasks_are_filtered_by_name_service_node_runtime_and_state() {
     let web_task = |id: &str, node: &str, slot| Task {
         slot,
         spec: service.spec.as_ref().unwrap().task.clone(),
-        service_annotations: labelled("Web", &[("tier", "front")]),
+        service_annotations: labelled("Web", &[("tier", "front")]).map(Shared::new),
         ..task(id, &service.id, node, TaskState::Running)
     };
     let generic = |kind: &str| TaskSpec {

@@ -99,7 +99,7 @@ impl Fixture {
     fn password_sent(&self, service: &Service) -> String {
         let mut task = task("t", &service.id, "n", TaskState::Assigned);
         task.spec = service.spec().task.clone();
-        task.service_annotations = service.spec().annotations.clone();
+        task.service_annotations = service.spec().annotations.clone().map(Shared::new);
         let chosen = self.store.view(|view| credential_for(view, &task)).unwrap();
         let stored = &task.spec().container().pull_options().registry_auth;
         password_in(chosen.as_ref().unwrap_or(stored))

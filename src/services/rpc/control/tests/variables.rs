@@ -44,7 +44,7 @@ pub(crate) fn with_variable(name: &str, secret: &str, variable: &str) -> Service
 fn task_of(spec: &ServiceSpec, state: TaskState) -> Task {
     Task {
         spec: spec.task.clone(),
-        service_annotations: spec.annotations.clone(),
+        service_annotations: spec.annotations.clone().map(Shared::new),
         slot: 2,
         ..task("t1", "s1", "n1", state)
     }

@@ -134,7 +134,7 @@ impl Fixture {
         self.put([Task {
             slot: 1,
             spec: service.spec().task.clone(),
-            service_annotations: named("db"),
+            service_annotations: named("db").map(Shared::new),
             volumes: Vec::from_iter((!node_id.is_empty()).then(attachment)),
             ..task(id, &service.id, node_id, state)
         }])
@@ -371,7 +371,7 @@ async fn secret_is_found_by_name_and_its_version_is_kept() {
 async fn release_needs_a_node_that_is_down_or_fails_to_unmount() {
     let f = cluster_running(mounting("v")).await;
     let state = async || {
-        let request = Request::new(ListLocalVolumesRequest {});
+        let request = Request::new(ListLocalVolumesRequest::default());
         let listed = ok(Nodes::list_local_volumes(&f.control, request).await);
         listed.cluster_volumes[0].attachments[0].state.clone()
     };
