@@ -32,7 +32,7 @@ const CONSTRAINTS_BYTES_MAX: usize = 512;
 /// Returns true if an operator's move of the service to `node` still applies: the replica has the
 /// constraints that asked for the move, and the node still meets them.
 pub(super) fn applies(pin: &VolumePin, replica: &Replica, node: &Node) -> bool {
-    is_for(pin, &replica.constraints) && admits(&replica.constraints, node)
+    is_same(&pin.constraints, &replica.constraints) && admits(&replica.constraints, node)
 }
 
 pub(crate) fn admits(constraints: &[String], node: &Node) -> bool {
@@ -54,8 +54,12 @@ fn normalized(constraints: &[String]) -> Vec<String> {
     texts
 }
 
-fn is_for(pin: &VolumePin, constraints: &[String]) -> bool {
-    normalized(&pin.constraints) == normalized(constraints)
+fn is_same(a: &[String], b: &[String]) -> bool {
+    normalized(a) == normalized(b)
+}
+
+fn constraints_of(spec: &ServiceSpec) -> &[String] {
+    &spec.task().placement().constraints
 }
 
 /// Records the constraints that a client has given a service. If they name another node than
@@ -76,8 +80,11 @@ pub(crate) fn record(
         return tx.delete_record::<VolumePin>(&replica.service);
     }
 
-    let is_changed = is_changed(&*tx, &replica, old)?;
-    if !is_changed && is_stored(&*tx, &replica)? {
+    let stored = tx.get_record::<VolumePin>(&replica.service)?;
+    let before = constraints_before(old, stored.as_ref());
+    let is_changed = !is_same(before, &replica.constraints);
+    let is_stored = |pin: &VolumePin| is_same(&pin.constraints, &replica.constraints);
+    if !is_changed && stored.as_ref().is_some_and(is_stored) {
         return Ok(());
     }
 
@@ -87,9 +94,9 @@ pub(crate) fn record(
         node_id: String::new(),
         since: tx.stamp().version,
     };
-    if let Some(node_id) = newly_named_node(&*tx, &replica, old)? {
+    if let Some(node_id) = newly_named_node(&*tx, &replica, before)? {
         pin.node_id = node_id;
-    } else if let Some(earlier) = tx.get_record::<VolumePin>(&replica.service)?
+    } else if let Some(earlier) = stored
         && replica.names_node()
         && naming(&earlier.constraints) == naming(&replica.constraints)
     {
@@ -105,22 +112,13 @@ pub(crate) fn record(
     }
 }
 
-fn is_stored(source: &impl Source, replica: &Replica) -> Result<bool, StoreError> {
-    let stored = source.get_record::<VolumePin>(&replica.service)?;
-    Ok(stored.is_some_and(|pin| is_for(&pin, &replica.constraints)))
-}
-
-fn is_changed(
-    source: &impl Source,
-    replica: &Replica,
-    old: Option<&ServiceSpec>,
-) -> Result<bool, StoreError> {
-    Ok(match old {
-        Some(old) => {
-            normalized(&old.task().placement().constraints) != normalized(&replica.constraints)
-        }
-        None => !is_stored(source, replica)?,
-    })
+/// Returns the constraints of the `old` spec or, for a new service, those of its last namesake.
+fn constraints_before<'a>(
+    old: Option<&'a ServiceSpec>,
+    pin: Option<&'a VolumePin>,
+) -> &'a [String] {
+    let recorded = pin.map(|pin| pin.constraints.as_slice());
+    old.map(constraints_of).or(recorded).unwrap_or_default()
 }
 
 /// Returns the constraints that name a node, in their recorded form.
@@ -134,22 +132,13 @@ fn naming(constraints: &[String]) -> Vec<String> {
 fn newly_named_node(
     source: &impl Source,
     replica: &Replica,
-    old: Option<&ServiceSpec>,
+    before: &[String],
 ) -> Result<Option<String>, StoreError> {
-    let before = match old {
-        Some(old) => naming(&old.task().placement().constraints),
-        None => naming(
-            &source
-                .record_or_default::<VolumePin>(&replica.service)?
-                .constraints,
-        ),
-    };
-
     // Long constraints are stored as a hash, in which `naming` finds nothing. So they are also
     // compared as a whole.
     if !replica.names_node()
-        || naming(&replica.constraints) == before
-        || !is_changed(source, replica, old)?
+        || naming(&replica.constraints) == naming(before)
+        || is_same(before, &replica.constraints)
     {
         return Ok(None);
     }
@@ -173,8 +162,7 @@ fn newly_named_node(
 
 /// Returns true if two specs differ in their constraints.
 pub(crate) fn changes_constraints(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    normalized(&old.task().placement().constraints)
-        != normalized(&new.task().placement().constraints)
+    !is_same(constraints_of(old), constraints_of(new))
 }
 
 /// Returns the record of the constraints of `spec`, if the `next` spec changes those constraints
@@ -184,13 +172,13 @@ pub(super) fn dropped_by(
     spec: &ServiceSpec,
     next: &ServiceSpec,
 ) -> Result<Option<VolumePin>, StoreError> {
-    let named = naming(&spec.task().placement().constraints);
-    let keeps_node = !named.is_empty() && named == naming(&next.task().placement().constraints);
+    let named = naming(constraints_of(spec));
+    let keeps_node = !named.is_empty() && named == naming(constraints_of(next));
     if keeps_node || !changes_constraints(spec, next) {
         return Ok(None);
     }
     let pin = source.get_record::<VolumePin>(&spec.annotations().name)?;
-    Ok(pin.filter(|pin| is_for(pin, &spec.task().placement().constraints)))
+    Ok(pin.filter(|pin| is_same(&pin.constraints, constraints_of(spec))))
 }
 
 /// If this transaction's rollback or restore has constrained the service to a node without a copy
@@ -243,8 +231,10 @@ pub(crate) fn left_by_restore(
     spec: &ServiceSpec,
     old: Option<&ServiceSpec>,
 ) -> Result<Vec<Home>, StoreError> {
+    let stored = source.get_record::<VolumePin>(&spec.annotations().name)?;
+    let before = constraints_before(old, stored.as_ref());
     if let Some(replica) = Replica::of_spec(service_id, spec, 1)
-        && let Some(node_id) = newly_named_node(source, &replica, old)?
+        && let Some(node_id) = newly_named_node(source, &replica, before)?
     {
         return Ok(left_for_copies(source, service_id, spec, &node_id)?.unwrap_or_default());
     }
