@@ -97,57 +97,32 @@ pub(crate) struct Outage {
 impl Outage {
     pub(crate) fn of(homes: &Homes, home: &Home) -> Option<Outage> {
         let node = node_of(home);
-        let Some(stored) = homes.nodes().get(&home.node_id) else {
-            return Some(Outage::of_lost(
-                homes,
-                home,
-                "removed",
-                Remedy::RestoreNode { node },
-            ));
+        let stored = homes.nodes().get(&home.node_id);
+        let (state, bring_back) = match stored {
+            None => ("removed", Remedy::RestoreNode { node }),
+            Some(it) if task::is_down(it) => ("down", Remedy::StartNode { node }),
+            Some(it) if task::is_drained(it) => ("drained", Remedy::ActivateNode { node }),
+            Some(it) if task::is_paused(it) => ("paused", Remedy::ActivateNode { node }),
+            Some(it) if !task::is_ready(it) => ("unreachable", Remedy::StartNode { node }),
+            Some(_) => return None,
         };
-        if task::is_down(stored) {
-            return Some(Outage::of_lost(
-                homes,
-                home,
-                "down",
-                Remedy::StartNode { node },
-            ));
-        }
 
-        let is_ready = task::is_ready(stored);
-        let (state, remedy) = if task::is_drained(stored) {
-            ("drained", Remedy::ActivateNode { node })
-        } else if task::is_paused(stored) {
-            ("paused", Remedy::ActivateNode { node })
-        } else if !is_ready {
-            ("unreachable", Remedy::StartNode { node })
-        } else {
-            return None;
-        };
+        // A node that is down or removed can also be replaced. If its host seems to have joined again,
+        // the old node cannot come back, so the replacement is listed first.
+        let mut remedies = vec![bring_back];
+        if stored.is_none_or(|it| task::is_down(it)) {
+            let successor = homes.successor_of(home);
+            let replace = Remedy::ReplaceNode {
+                old: node_of(home),
+                new: successor.map(|node| NodeRef::from(&**node)),
+            };
+            remedies.insert(if successor.is_some() { 0 } else { 1 }, replace);
+        }
         Some(Outage {
             state,
-            remedies: vec![remedy],
-            may_pass: !is_ready,
-        })
-    }
-
-    /// Describes a node that is down or removed. If its host seems to have joined again, the old
-    /// node cannot come back, so the replacement is listed first.
-    fn of_lost(homes: &Homes, home: &Home, state: &'static str, bring_back: Remedy) -> Outage {
-        let successor = homes.successor_of(home);
-        let replace = Remedy::ReplaceNode {
-            old: node_of(home),
-            new: successor.map(|node| NodeRef::from(&**node)),
-        };
-        let remedies = match successor {
-            Some(_) => vec![replace, bring_back],
-            None => vec![bring_back, replace],
-        };
-        Outage {
-            state,
             remedies,
-            may_pass: false,
-        }
+            may_pass: stored.is_some_and(|it| !task::is_down(it) && !task::is_ready(it)),
+        })
     }
 }
 
@@ -165,12 +140,9 @@ pub(crate) fn move_away(
     task: &Task,
     home: &Home,
 ) -> Option<Remedy> {
-    homes
-        .nodes()
-        .get(&home.node_id)
-        .filter(|node| task::is_ready(node))?;
+    let node = homes.nodes().get(&home.node_id)?;
     let is_own = home.service == service.spec().annotations().name;
-    (is_own && task::is_replicated(service)).then(|| Remedy::Move {
+    (task::is_ready(node) && is_own && task::is_replicated(service)).then(|| Remedy::Move {
         replica: short_task_name(task),
     })
 }
@@ -192,7 +164,7 @@ pub(crate) fn use_copy(
 ) -> Result<Vec<Remedy>, StoreError> {
     let name = &service.spec().annotations().name;
     let constraints = &service.spec().task().placement().constraints;
-    let is_single = task::is_replicated(service) && task::replicas(service) == 1;
+    let is_single = task::replicas(service) == 1;
     let is_excluded = view
         .get::<Node>(&home.node_id)?
         .is_some_and(|node| !admits(constraints, &node));
@@ -241,7 +213,7 @@ pub(crate) fn leave(
 ) -> Vec<Remedy> {
     let spec = service.spec();
     let name = spec.annotations().name.clone();
-    let is_single = task::is_replicated(service) && task::replicas(service) == 1;
+    let is_single = task::replicas(service) == 1;
     let is_server = matches!(DataUse::of(spec).writers(), Writers::OneServer);
     let may_prefer = is_lost && is_single && !is_server;
     let has_named_volume = Replica::of_task(task)
