@@ -45,6 +45,15 @@ fn read(source: &impl Source, task: &Task) -> Result<Option<(Replica, Policy)>, 
     Ok(Some((replica, stored::policy(source, &service)?)))
 }
 
+/// Returns the holders of a claim that have not been reported stopped.
+fn holders(source: &impl Source, claim: &DatabaseClaim) -> Result<Vec<Arc<Task>>, StoreError> {
+    let mut holders = Vec::new();
+    for id in &claim.task_ids {
+        holders.extend(source.get::<Task>(id)?.filter(|it| !task::has_stopped(it)));
+    }
+    Ok(holders)
+}
+
 /// Returns true if the task must have its files to itself.
 pub(crate) fn is_exclusive(source: &impl Source, task: &Task) -> Result<bool, StoreError> {
     Ok(read(source, task)?.is_some_and(|(replica, policy)| {
@@ -59,10 +68,8 @@ pub(crate) fn is_kept_on_down_node(source: &impl Source, task: &Task) -> Result<
         return Ok(false);
     }
     let is_kept = read(source, task)?.is_some_and(|(replica, policy)| {
-        replica
-            .database(&policy)
-            .and(replica.shared_files(&policy))
-            .is_some()
+        replica.database(&policy).is_some()
+            && replica.shared_files(&policy).is_some()
             && policy.affinity() == Affinity::Require
     });
     Ok(is_kept
@@ -89,8 +96,8 @@ pub(crate) fn rivals(source: &impl Source, task: &Task) -> Result<Vec<Arc<Task>>
 
     for (files, node_id) in keys(&replica, &policy, &task.node_id) {
         let claim = source.record_or_default::<DatabaseClaim>((&files, &node_id))?;
-        for id in claim.task_ids.iter().filter(|id| **id != task.id) {
-            if let Some(holder) = source.get::<Task>(id)?
+        for holder in holders(source, &claim)? {
+            if holder.id != task.id
                 && !rivals.contains(&holder)
                 && excludes(source, &holder, task, &policy)?
             {
@@ -113,7 +120,7 @@ fn excludes(
         Some(service) => DataUse::of(service.spec()),
         None => DataUse::of_task(holder),
     };
-    if task::has_stopped(holder) || data.is_command() || data.is_unguarded() {
+    if data.is_command() || data.is_unguarded() {
         return Ok(false);
     }
 
@@ -135,18 +142,11 @@ pub(super) fn take(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
     };
     for (files, node_id) in keys(&replica, &policy, &task.node_id) {
         let mut task_ids = vec![task.id.clone()];
-        for id in tx
-            .record_or_default::<DatabaseClaim>((&files, &node_id))?
-            .task_ids
-        {
-            let is_lost = |holder: &Task| -> Result<bool, StoreError> {
-                let node = tx.get::<Node>(&holder.node_id)?;
-                Ok(task::has_stopped(holder) || node.is_none_or(|it| is_given_up(&it)))
-            };
-            if let Some(holder) = tx.get::<Task>(&id)?
-                && !is_lost(&holder)?
-            {
-                task_ids.push(id);
+        let claim = tx.record_or_default::<DatabaseClaim>((&files, &node_id))?;
+        for holder in holders(&*tx, &claim)? {
+            let node = tx.get::<Node>(&holder.node_id)?;
+            if node.is_some_and(|it| !is_given_up(&it)) {
+                task_ids.push(holder.id.clone());
             }
         }
         put(tx, (files, node_id), task_ids)?;
@@ -246,30 +246,17 @@ fn outdated(view: &ReadTx) -> Result<Vec<(Key, Vec<String>)>, StoreError> {
     // A stored holder stays until it has stopped, even if the search above has missed it.
     let mut changes = Vec::new();
     for stored in view.find_records(Query::<DatabaseClaim>::all())? {
-        let DatabaseClaim {
-            files,
-            node_id,
-            task_ids,
-        } = stored.record;
-        let key = (files, node_id);
-        let mut holders = wanted.remove(&key).unwrap_or_default();
-        for id in &task_ids {
-            if view
-                .get::<Task>(id)?
-                .is_some_and(|it| !task::has_stopped(&it))
-            {
-                holders.insert(id.clone());
-            }
-        }
-        if holders != BTreeSet::from_iter(task_ids) {
-            changes.push((key, Vec::from_iter(holders)));
+        let claim = stored.record;
+        let key = (claim.files.clone(), claim.node_id.clone());
+        let mut ids = wanted.remove(&key).unwrap_or_default();
+        ids.extend(holders(view, &claim)?.iter().map(|it| it.id.clone()));
+        if ids != BTreeSet::from_iter(claim.task_ids) {
+            changes.push((key, Vec::from_iter(ids)));
         }
     }
-    changes.extend(
-        wanted
-            .into_iter()
-            .map(|(key, ids)| (key, Vec::from_iter(ids))),
-    );
+    for (key, ids) in wanted {
+        changes.push((key, Vec::from_iter(ids)));
+    }
     Ok(changes)
 }
 
@@ -293,15 +280,11 @@ pub fn running_together(
 
 /// Returns [`running_together`] for the stored tasks.
 pub(crate) fn contested(view: &ReadTx) -> Result<Vec<Vec<Arc<Task>>>, StoreError> {
-    let mut holders = Vec::new();
+    let mut tasks = Vec::new();
     for stored in view.find_records(Query::<DatabaseClaim>::contested())? {
-        for id in &stored.record.task_ids {
-            if let Some(task) = view.get::<Task>(id)?
-                && let Some((_, policy)) = read(view, &task)?
-            {
-                holders.push((task, policy));
-            }
+        for task in holders(view, &stored.record)? {
+            tasks.extend(read(view, &task)?.map(|(_, policy)| (task, policy)));
         }
     }
-    Ok(running_together(holders))
+    Ok(running_together(tasks))
 }
