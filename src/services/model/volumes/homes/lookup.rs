@@ -79,8 +79,13 @@ impl Homes {
             (is_local && user.replica.local_files(policy).is_some()).then_some(database)
         };
         let database = database_of(user)?;
-        let task_ids = self.databases.get(database.files.as_ref()?)?;
-        let others = task_ids.iter().filter_map(move |id| {
+        let files = database.files.as_ref()?;
+        let first = (files.clone(), Arc::<str>::from(""));
+        let same = self
+            .databases
+            .range(first..)
+            .take_while(move |it| it.0 == *files);
+        let others = same.filter_map(move |(_, id)| {
             let other = self.users.get(id)?;
             let is_own =
                 (&other.service_id, other.replica.slot) == (&user.service_id, user.replica.slot);

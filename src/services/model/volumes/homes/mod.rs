@@ -48,14 +48,14 @@ pub(crate) struct Homes {
     hostnames: BTreeSet<(String, String)>,
     /// All services, by name.
     services: HashMap<String, Owner>,
-    /// The names of the services whose replica 1 writes to a volume, by volume name. One-off
-    /// commands are left out, since no task waits for them.
-    writers: BTreeMap<String, BTreeSet<String>>,
+    /// The name of each volume to which a service's replica 1 writes, with that service's name.
+    /// One-off commands are left out, since no task waits for them.
+    writers: BTreeSet<(String, String)>,
     entries: BTreeMap<Key, Entry>,
     /// The service, slot and volume of each entry that has a home.
     by_replica: BTreeSet<(String, u64, String)>,
-    /// The IDs of the runnable tasks that have a database, by the identity of its files on one node.
-    databases: HashMap<String, BTreeSet<Arc<str>>>,
+    /// For each runnable task with a database, the identity of its files on one node and its ID.
+    databases: BTreeSet<(String, Arc<str>)>,
     /// The recorded constraints with which operators move services to one node, by service name.
     pins: HashMap<String, VolumePin>,
     /// The directories that are on network storage, by service name.
@@ -229,10 +229,7 @@ impl Homes {
         let first_replica = Replica::of_service(service, 1);
         let lasting = first_replica.iter().filter(|_| !policy.is_one_off);
         for volume in lasting.flat_map(|replica| &replica.writable) {
-            self.writers
-                .entry(volume.clone())
-                .or_default()
-                .insert(name.clone());
+            self.writers.insert((volume.clone(), name.clone()));
         }
 
         let has_volumes = first_replica.is_some()
@@ -272,17 +269,8 @@ impl Homes {
 
     fn take_owner(&mut self, name: &str) -> Option<Owner> {
         let owner = self.services.remove(name)?;
-        for volume in owner
-            .first_replica
-            .iter()
-            .flat_map(|replica| &replica.writable)
-        {
-            if let Some(writers) = self.writers.get_mut(volume)
-                && writers.remove(name)
-                && writers.is_empty()
-            {
-                self.writers.remove(volume);
-            }
+        for volume in owner.first_replica.iter().flat_map(|it| &it.writable) {
+            self.writers.remove(&(volume.clone(), name.to_owned()));
         }
         Some(owner)
     }
@@ -423,10 +411,7 @@ impl Homes {
             owner.task_ids.insert(Arc::clone(&task_id));
         }
         if let Some(files) = replica.any_database().and_then(|it| it.files.clone()) {
-            self.databases
-                .entry(files)
-                .or_default()
-                .insert(Arc::clone(&task_id));
+            self.databases.insert((files, Arc::clone(&task_id)));
         }
 
         let user = User {
@@ -446,12 +431,8 @@ impl Homes {
             return;
         };
         self.prepared.remove(task_id);
-        if let Some(files) = replica.any_database().and_then(|it| it.files.as_ref())
-            && let Some(task_ids) = self.databases.get_mut(files)
-            && task_ids.remove(task_id)
-            && task_ids.is_empty()
-        {
-            self.databases.remove(files);
+        if let Some(files) = replica.any_database().and_then(|it| it.files.clone()) {
+            self.databases.remove(&(files, Arc::from(task_id)));
         }
 
         let mut survivors = Vec::new();

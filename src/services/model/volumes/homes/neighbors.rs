@@ -106,10 +106,8 @@ impl Homes {
         names.remove("/");
 
         let below = format!("{volume}/");
-        let written = self
-            .writers
-            .range(below.clone()..)
-            .map(|(name, _)| name.as_str());
+        let written = self.writers.range((below.clone(), String::new())..);
+        let written = written.map(|(name, _)| name.as_str());
         names.extend(written.take_while(|name| name.starts_with(&below)));
         let recorded = self.entries.range(Key::new(&below, "", 0)..);
         let recorded = recorded.map(|(key, _)| key.volume.as_str());
@@ -120,8 +118,9 @@ impl Homes {
     /// Returns the names of the services that use or have used a volume, without visiting each
     /// slot.
     fn services_using(&self, volume: &str) -> BTreeSet<&str> {
-        let writers = self.writers.get(volume).into_iter().flatten();
-        let mut services: BTreeSet<&str> = writers.map(String::as_str).collect();
+        let writers = self.writers.range((volume.to_owned(), String::new())..);
+        let writers = writers.take_while(|(name, _)| name == volume);
+        let mut services: BTreeSet<&str> = writers.map(|(_, service)| service.as_str()).collect();
         let mut after = Key::new(volume, "", u64::MAX);
         while let Some((key, _)) = self.entries.range((Excluded(after), Unbounded)).next()
             && key.volume == volume
