@@ -278,10 +278,14 @@ impl Homes {
     /// Applies a store change to the index. Returns true if it concerns a volume's location, or a
     /// service's recorded constraints or shared directories.
     pub(crate) fn observe_record(&mut self, change: &Change) -> bool {
-        match change.records::<SharedDirectories>() {
-            (_, Some(shared)) => self.observe_shared(shared.record),
-            (Some(removed), None) => drop(self.shared_paths.remove(&removed.record.service)),
-            (None, None) => return self.observe_pin_or_volume(change),
+        let shared = change.records::<SharedDirectories>();
+        match (shared, change.records::<VolumePin>(), change.records()) {
+            ((_, Some(new)), _, _) => self.observe_shared(new.record),
+            ((Some(old), None), _, _) => drop(self.shared_paths.remove(&old.record.service)),
+            (_, (_, Some(new)), _) => self.observe_pin(new.record),
+            (_, (Some(old), None), _) => drop(self.pins.remove(&old.record.service)),
+            (_, _, (None, None)) => return false,
+            (_, _, (old, new)) => self.observe_volume(old.map(|old| old.record), new),
         }
         true
     }
@@ -291,16 +295,6 @@ impl Homes {
             owner.policy.shared_paths.clone_from(&shared.paths);
         }
         self.shared_paths.insert(shared.service, shared.paths);
-    }
-
-    fn observe_pin_or_volume(&mut self, change: &Change) -> bool {
-        match (change.records::<VolumePin>(), change.records()) {
-            ((_, Some(pin)), _) => self.observe_pin(pin.record),
-            ((Some(removed), None), _) => drop(self.pins.remove(&removed.record.service)),
-            (_, (None, None)) => return false,
-            (_, (old, new)) => self.observe_volume(old.map(|old| old.record), new),
-        }
-        true
     }
 
     pub(super) fn observe_pin(&mut self, pin: VolumePin) {

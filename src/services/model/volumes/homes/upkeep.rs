@@ -37,14 +37,13 @@ impl Homes {
     }
 
     /// Queues a write for each of these tasks that runs on a node which its volume records lack.
-    pub(super) fn check_recorded(&mut self, mut task_ids: Vec<Arc<str>>) {
-        task_ids.retain(|id| {
-            self.users
-                .get(id)
-                .is_some_and(|user| self.needs_adoption(user))
-        });
-        self.maintenance_ops
-            .extend(task_ids.into_iter().map(MaintenanceOp::Adopt));
+    pub(super) fn check_recorded(&mut self, task_ids: Vec<Arc<str>>) {
+        for id in task_ids {
+            let user = self.users.get(&id);
+            if user.is_some_and(|user| self.needs_adoption(user)) {
+                self.maintenance_ops.insert(MaintenanceOp::Adopt(id));
+            }
+        }
     }
 
     /// Queues the displacement of the higher slot, if a task of a database has a node on which another
@@ -53,26 +52,17 @@ impl Homes {
         let Some((own_id, user)) = self.users.get_key_value(task_id) else {
             return;
         };
-        let others = self
-            .same_files(user)
-            .into_iter()
-            .flat_map(|(_, others)| others);
-        let crowding = others.filter(|(_, other)| {
-            (&other.service_id, &other.node_id) == (&user.service_id, &user.node_id)
+        let mut displaced = Vec::new();
+        for (id, other) in self.same_files(user).into_iter().flat_map(|it| it.1) {
+            if (&other.service_id, &other.node_id) == (&user.service_id, &user.node_id)
                 && !(other.is_started && user.is_started)
-        });
-        let higher: Vec<Arc<str>> = crowding
-            .map(|(id, other)| {
-                if other.replica.slot > user.replica.slot {
-                    id
-                } else {
-                    own_id
-                }
-            })
-            .cloned()
-            .collect();
-        self.maintenance_ops
-            .extend(higher.into_iter().map(MaintenanceOp::Displace));
+            {
+                let is_higher = other.replica.slot > user.replica.slot;
+                let higher_id = if is_higher { id } else { own_id };
+                displaced.push(MaintenanceOp::Displace(Arc::clone(higher_id)));
+            }
+        }
+        self.maintenance_ops.extend(displaced);
     }
 
     fn needs_adoption(&self, user: &User) -> bool {
