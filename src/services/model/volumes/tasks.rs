@@ -212,10 +212,7 @@ pub(super) fn adopt(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
         return Ok(());
     }
 
-    let in_slot = tx.find::<Task>(By::Slot {
-        service_id: task.service_id.clone(),
-        slot: task.slot,
-    })?;
+    let in_slot = tasks_in_slot(tx, &task.service_id, task.slot)?;
     let is_rival = |other: &Task| is_started(other) && other.node_id != task.node_id;
     if in_slot.iter().any(|other| is_rival(other)) && !slot.facts().homes().is_empty() {
         return Ok(());
@@ -336,15 +333,8 @@ fn drop_home(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
 /// Marks a task for replacement if none of its volumes is recorded on its node any longer. The mark
 /// also keeps the scheduler from recording that node again.
 pub(crate) fn release_if_homeless(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
-    let Some(slot) = Slot::read(&*tx, task)? else {
-        return Ok(());
-    };
-    let has_home = slot
-        .facts()
-        .homes()
-        .iter()
-        .any(|(_, copy)| copy.node_id == task.node_id);
-    if !has_home {
+    let is_here = |(_, copy): &(&str, &DataCopy)| copy.node_id == task.node_id;
+    if Slot::read(&*tx, task)?.is_some_and(|slot| !slot.facts().homes().iter().any(is_here)) {
         mark_released(tx, task)?;
     }
     Ok(())
@@ -374,10 +364,7 @@ pub(super) fn displace(tx: &mut Tx, task: &Task) -> Result<(), StoreError> {
         }
     }
 
-    let mut tasks = tx.find::<Task>(By::Slot {
-        service_id: task.service_id.clone(),
-        slot: task.slot,
-    })?;
+    let mut tasks = tasks_in_slot(tx, &task.service_id, task.slot)?;
     tasks.retain(|it| must_go && task::is_runnable(it) && it.node_id == task.node_id);
     tasks.iter().try_for_each(|task| mark_released(tx, task))
 }
@@ -431,10 +418,7 @@ pub(crate) fn before_new_spec(
         }
 
         // A task that has outlasted the monitor period on the new node makes the move final.
-        let mut moved = tx.find::<Task>(By::Slot {
-            service_id: service.id.clone(),
-            slot: volume.slot,
-        })?;
+        let mut moved = tasks_in_slot(tx, &service.id, volume.slot)?;
         moved.retain(|task| task.node_id == pin.node_id);
         if moved.iter().any(|task| has_settled(task)) {
             continue;
@@ -475,10 +459,7 @@ pub(crate) fn set_home(
 
     // Replace any task that still seems to run on the old node. The scheduler would otherwise
     // record that node as the location of the data again.
-    let mut tasks = tx.find::<Task>(By::Slot {
-        service_id: service.id.clone(),
-        slot: replica.slot,
-    })?;
+    let mut tasks = tasks_in_slot(tx, &service.id, replica.slot)?;
     tasks.retain(|task| is_started(task) && task.node_id != node_id);
     tasks.iter().try_for_each(|task| mark_released(tx, task))
 }
@@ -501,6 +482,11 @@ fn new_home(
         since: Since::Version(tx.stamp().version),
         first_task: None,
     })
+}
+
+fn tasks_in_slot(tx: &Tx, service_id: &str, slot: u64) -> Result<Vec<Arc<Task>>, StoreError> {
+    let service_id = service_id.to_owned();
+    tx.find(By::Slot { service_id, slot })
 }
 
 /// Returns a task's volumes, if it writes to at least one and is a replica or a job's task.
