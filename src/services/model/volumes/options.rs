@@ -215,12 +215,8 @@ fn binds_as_before(
 
 /// Returns the name and the path of the first replica's volume with `o: bind`.
 fn name_and_path(service: &Service, mount: &Mount) -> Option<[String; 2]> {
-    let path = DataMount::of(mount)?.source;
-    let places = [Name::Volume(&mount.source), path];
-    let names = Scope::of_service(service, 1).names(&places);
+    let data = DataMount::of(mount)?;
+    let names = Scope::of_service(service, 1).names(&[data.bound_as()?, data.source]);
     let names = Vec::from_iter(names.into_iter().flatten());
-    names
-        .try_into()
-        .ok()
-        .filter(|_| matches!(path, Name::Directory(_)))
+    names.try_into().ok()
 }

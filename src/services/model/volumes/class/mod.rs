@@ -116,6 +116,10 @@ impl<'a> DataMount<'a> {
         !self.mount.readonly && self.place != Place::NoData && !self.source.text().is_empty()
     }
 
+    fn writes_host_files(&self) -> bool {
+        !self.mount.readonly && self.place == Place::NoData
+    }
+
     /// Returns true for an anonymous volume that the Engine creates anew for each task.
     pub(crate) fn is_emptied(&self) -> bool {
         self.source == Source::Volume("") && device_of(self.mount).is_empty()
@@ -275,15 +279,12 @@ impl<'a> DataUse<'a> {
         // A database is data wherever it is, as below `/run/media`.
         let mut mounts: Vec<DataMount> =
             container.mounts.iter().filter_map(DataMount::of).collect();
-        if mounts
-            .iter()
-            .any(|it| it.place == Place::NoData && !it.mount.readonly)
+        if mounts.iter().any(DataMount::writes_host_files)
             && let Some(directory) = servers::data_directory(container)
             && let Some(data) = mounts
                 .iter_mut()
                 .find(|it| ptr::eq(it.mount, directory.mount))
-            && data.place == Place::NoData
-            && !data.mount.readonly
+            && data.writes_host_files()
         {
             data.place = Place::Local;
         }
@@ -462,9 +463,8 @@ impl<'a> DataUse<'a> {
 /// Every cluster mount counts, since an Engine ignores its `readonly`.
 pub(crate) fn writes_to_mount(task: &Task) -> bool {
     let data = DataUse::of_task(task);
-    let is_declared = |it: &DataMount| {
-        data.label == Some(Affinity::Require) && it.place == Place::NoData && !it.mount.readonly
-    };
+    let is_declared =
+        |it: &DataMount| data.label == Some(Affinity::Require) && it.writes_host_files();
     let mut mounts = data.mounts.iter();
     mounts.any(|it| it.is_written() || it.is_cluster_volume() || is_declared(it))
 }
