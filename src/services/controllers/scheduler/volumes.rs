@@ -35,6 +35,11 @@ pub(super) enum Target<'a> {
     None { volume: &'a str, reason: String },
 }
 
+fn first_volume(homes: &[Home]) -> &str {
+    let mut volumes = homes.iter().flat_map(|home| &home.volumes);
+    volumes.next().map_or("", String::as_str)
+}
+
 pub(super) fn target<'a>(
     state: &State,
     task_id: &str,
@@ -48,7 +53,16 @@ pub(super) fn target<'a>(
             None => Target::Any(ties),
         },
         Decision::Require(home) => Target::Home(home),
-        Decision::Pinned { node_id, .. } => Target::Pin(node_id),
+        Decision::Pinned { node_id, leaves } => match state.volumes.taken_nodes(task_id) {
+            Some((volume, node_ids)) if node_ids.contains(node_id) => Target::None {
+                volume: first_volume(leaves),
+                reason: format!(
+                    "waiting for volume {volume} (another database has it on the node that its \
+                     constraint names)"
+                ),
+            },
+            _ => Target::Pin(node_id),
+        },
         Decision::Prefer(homes) => {
             let taken = state.volumes.taken_nodes(task_id);
             let is_free = |home: &&Home| {
@@ -69,11 +83,7 @@ pub(super) fn target<'a>(
             reason: format!("waiting for {home} (but it reads {input}); see `swarmctl doctor`"),
         },
         Decision::Conflict(homes) => Target::None {
-            volume: homes
-                .iter()
-                .flat_map(|home| &home.volumes)
-                .next()
-                .map_or("", String::as_str),
+            volume: first_volume(homes),
             reason: format!("waiting for {} (no node has all of the data)", list(homes)),
         },
         Decision::AwaitHome { service, volume } => Target::None {

@@ -398,6 +398,19 @@ impl<'a> Waits<'a> {
             return Ok(found);
         }
 
+        // The scheduler's error says it all if a constraint names the node with another database's files.
+        if let Decision::Pinned { node_id, .. } = &decision
+            && let Some((_, taken)) = self.volumes.borrow().homes().taken_nodes(&task.id)
+            && taken.contains(node_id)
+        {
+            let service = service.spec().annotations().name.clone();
+            let holders = Vec::new();
+            return Ok((
+                Cause::Node { holders },
+                vec![Remedy::SeparateSlots { service }],
+            ));
+        }
+
         // A start-first replacement may be waiting for another service's update to free capacity.
         if old.is_some()
             && let Some(holder_id) = TaskFacts::room_holder_id(task)
