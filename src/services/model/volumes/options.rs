@@ -12,9 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::class::names::{NAME_BYTES_MAX, Scope, Source as Name};
-use super::class::{Affinity, DataMount, Place, device_of};
+use super::class::{Affinity, DataMount, DataUse, Place, device_of};
 use super::copy::home_of;
 use super::decision::Home;
+use super::loader::ByVolume;
 use super::spec::VOLUMES_PER_TASK_MAX;
 use super::stored;
 use crate::api::admin::{LocalVolume, VolumeCopy, VolumeDevice};
@@ -24,7 +25,7 @@ use crate::api::types::{Mount, Service, ServiceSpec, mount};
 use crate::services::model::remedy::volume_removal;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::records::hashed_id;
-use crate::storage::{Query, Source, StoreError, Tx};
+use crate::storage::{Derived as _, Lookup, Query, Source, StoreError, Tx};
 
 /// Maximum number of a service's slots whose volume names are examined.
 const SLOTS_MAX: u64 = 16;
@@ -32,7 +33,7 @@ const SLOTS_MAX: u64 = 16;
 /// Returns the reason to refuse a create or update that gives a volume another device than the Engines
 /// have. `old` is the spec before an update.
 pub(crate) fn obstacle(
-    source: &impl Source,
+    source: &Tx,
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Option<String>, StoreError> {
@@ -41,16 +42,29 @@ pub(crate) fn obstacle(
         return Ok(None);
     }
 
-    // A new mount without options takes the volume as it is.
     let before = old.map(named_volumes).unwrap_or_default();
+    let is_recorded = || Ok::<_, StoreError>(stored::policy(source, service)?.is_recorded());
     let mut changed = named_volumes(spec);
-    changed.retain(|name, new| {
-        before.get(name).map(|it| device_of(it)).unwrap_or_default() != device_of(new)
+    changed.retain(|name, new| match before.get(name) {
+        Some(old) => device_of(old) != device_of(new),
+        None => !device_of(new).is_empty() || !new.readonly,
     });
 
     for (name, new) in changed.into_iter().take(VOLUMES_PER_TASK_MAX) {
-        let is_recorded = stored::policy(source, service)?.is_recorded();
         let old = before.get(name).copied();
+        if old.is_none() && device_of(new).is_empty() {
+            if drops_share(source, spec, new)? {
+                return Ok(Some(format!(
+                    "cannot mount volume {name:.255} without its driver and options in service {}: a node \
+                     that never had the volume would create an empty one; give the options again, or \
+                     create the volume as you want it on each node, and run `swarmctl volume release {}`",
+                    spec.annotations().name,
+                    shell_word(name)
+                )));
+            }
+            continue;
+        }
+
         let remedy = match find_copy(source, service, new, old)? {
             Found::Same => continue,
             Found::Other(home) => format!(
@@ -68,7 +82,7 @@ pub(crate) fn obstacle(
             ),
             Found::Nothing if old.is_none() && !had_other_device(source, new)? => continue,
             // The records show each node that has a local volume, so its old device is gone.
-            Found::Nothing if old.is_some_and(is_local) && is_recorded => continue,
+            Found::Nothing if old.is_some_and(is_local) && is_recorded()? => continue,
             Found::Nothing => format!(
                 "a node that has the volume would ignore the change, so tasks on different nodes would \
                  use different files; give the volume a new name, or remove its services, run `{}` on \
@@ -83,6 +97,36 @@ pub(crate) fn obstacle(
         )));
     }
     Ok(None)
+}
+
+/// Returns true if a new writable mount without options must not take a share's volume as it is. A share
+/// has no home, so its task may get a node without that volume. That is accepted for a tool beside the
+/// service that has the options, but not for a database.
+fn drops_share(tx: &Tx, spec: &ServiceSpec, new: &Mount) -> Result<bool, StoreError> {
+    let records = || tx.find_records(Query::<LocalVolume>::volumes_named(&new.source));
+    let is_home = |copy: &VolumeCopy| !copy.left_behind && !copy.is_hint;
+    if !had_other_device(tx, new)?
+        || records()?
+            .iter()
+            .any(|it| it.record.copies.iter().any(is_home))
+    {
+        return Ok(false);
+    }
+    if DataUse::of(spec).database_mount() == Some(new) {
+        return Ok(true);
+    }
+
+    for id in Lookup::<ByVolume>::read_in(tx, |index| index.ids(&new.source))? {
+        let other = tx.get::<Service>(&id)?.unwrap_or_default();
+        let mounts = named_volumes(other.spec());
+        if mounts
+            .get(&*new.source)
+            .is_some_and(|it| !device_of(it).is_empty())
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns true if a service has mounted this volume from another share or plugin. No record says which
