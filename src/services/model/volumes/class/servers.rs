@@ -101,8 +101,13 @@ pub(super) struct DataDirectory<'a> {
 
 /// Returns `postgres` for the image `example.com/library/postgres:17`.
 pub(crate) fn image_name(container: &ContainerSpec) -> &str {
-    let name = container.image.rsplit('/').next().unwrap_or_default();
-    name.split([':', '@']).next().unwrap_or_default()
+    name_and_tag(container).0
+}
+
+fn name_and_tag(container: &ContainerSpec) -> (&str, &str) {
+    let image = container.image.split('@').next().unwrap_or_default();
+    let name = image.rsplit('/').next().unwrap_or_default();
+    name.split_once(':').unwrap_or((name, ""))
 }
 
 /// Returns true if the container has the image of a server, whatever its command.
@@ -174,21 +179,22 @@ pub(super) fn data_directory(container: &ContainerSpec) -> Option<DataDirectory<
     })
 }
 
-/// Returns the directory that an official image declares as a volume, where users often mount its parent.
+/// Returns the directory that an image declares as a volume, where users often mount its parent. An image
+/// of the same name from any registry counts, since it is likely a mirror or built from the official one.
 fn declared_volume(container: &ContainerSpec) -> Option<&'static str> {
-    let image = container.image.split('@').next()?;
-    let image = image
-        .trim_start_matches("docker.io/")
-        .trim_start_matches("library/");
-    let (repository, tag) = image.split_once(':').unwrap_or((image, ""));
-    let major = tag.split(['.', '-']).next()?.parse::<u32>().ok();
-    match repository {
-        "mongo" => Some("/data/db"),
-        "postgres" | "postgis/postgis" if major.is_some_and(|it| it < 18) => {
-            Some("/var/lib/postgresql/data")
+    let (name, tag) = name_and_tag(container);
+    let mut words = tag.split(['.', '-']);
+    let major = match name {
+        "mongo" => return Some("/data/db"),
+        "postgis" | "postgres" => words.next()?,
+        "paradedb" | "pgvecto-rs" | "pgvector" | "timescaledb" => {
+            words.find_map(|it| it.strip_prefix("pg"))?
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    // A lower number is the version of a private image itself.
+    let is_declared = (9..18).contains(&major.parse::<u32>().ok()?);
+    is_declared.then_some("/var/lib/postgresql/data")
 }
 
 /// Returns one path for the default data directories of PostgreSQL 18 and of earlier versions, since

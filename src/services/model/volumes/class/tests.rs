@@ -182,7 +182,19 @@ fn volume_that_the_image_declares_hides_a_mount_above_it() {
             None,
         ),
         ("image=postgres:18 volume=v:/var/lib/postgresql", None),
-        ("image=shop/postgres:17 volume=v:/var/lib/postgresql", None),
+        ("image=shop/postgres:1.4 volume=v:/var/lib/postgresql", None),
+        (
+            "image=pgvector/pgvector:pg18 volume=v:/var/lib/postgresql",
+            None,
+        ),
+        (
+            "image=mirror:5000/library/postgres:17 volume=v:/var/lib/postgresql",
+            Some("/var/lib/postgresql/data"),
+        ),
+        (
+            "image=timescale/timescaledb:2.17.2-pg17 volume=v:/var/lib/postgresql",
+            Some("/var/lib/postgresql/data"),
+        ),
     ] {
         assert_eq!(
             DataUse::of(&spec(settings)).anonymous_database(),
