@@ -13,6 +13,9 @@ const HOST_SETTINGS: &str = "ca-certificates docker/certs.d docker/daemon.json f
     hostname hosts localtime machine-id mtab nsswitch.conf os-release passwd pki/ca-trust \
     pki/tls/certs resolv.conf shadow ssl/certs timezone";
 
+/// The directories in which images keep their settings.
+const SETTINGS_DIRS: [&str; 2] = ["/etc", "/usr/local/etc"];
+
 /// The suffixes of settings and certificates, which stack files often bind without `:ro`.
 const SETTINGS_SUFFIXES: &str =
     "cer cfg cnf conf config crt d ini json key pem properties toml xml yaml yml";
@@ -46,7 +49,11 @@ pub(super) fn holds_no_data(path: &Path, target: &Path) -> bool {
     path.parent().is_none()
         || is_host_setting
         || (is_system && within_volume(path).is_none())
-        || (target.starts_with("/etc") && has_suffix(target, SETTINGS_SUFFIXES))
+        || (SETTINGS_DIRS.iter().any(|it| target.starts_with(it)) && is_settings(target))
+}
+
+pub(super) fn is_settings(path: &Path) -> bool {
+    has_suffix(path, SETTINGS_SUFFIXES)
 }
 
 /// Returns `NAME/REST` for the path `/var/lib/docker/volumes/NAME/_data/REST`.

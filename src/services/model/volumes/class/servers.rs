@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use super::names::EACH_TASK;
-use super::paths::clean;
+use super::paths::{clean, is_settings};
 use crate::api::types::{ContainerSpec, Mount};
 
 /// A family of servers. Each field is a list of words.
@@ -147,7 +147,7 @@ pub(super) fn data_directory(container: &ContainerSpec) -> Option<DataDirectory<
     };
 
     // The innermost mount above a directory holds it. Failing that, a mount below it does, since the
-    // image itself may have moved the data there.
+    // image itself may have moved the data there. A file such as `/data/redis.conf` does not.
     let above = directories.iter().flat_map(|directory| {
         let holders = targets.iter();
         holders.filter_map(move |(target, mount)| Some((rest_of(directory, target)?, *mount)))
@@ -155,7 +155,9 @@ pub(super) fn data_directory(container: &ContainerSpec) -> Option<DataDirectory<
     let (mut rest, mount) = above
         .min_by_key(|(rest, _)| rest.iter().count())
         .or_else(|| {
-            let is_below = |target: &Path| directories.iter().any(|it| target.starts_with(it));
+            let is_below = |target: &Path| {
+                directories.iter().any(|it| target.starts_with(it)) && !is_settings(target)
+            };
             let (_, mount) = targets
                 .iter()
                 .find(|(it, mount)| is_below(it) && !mount.readonly)?;

@@ -70,6 +70,7 @@ fn host_files_and_settings_are_no_data() {
         "bind=var/lib/docker/volumes",
         "bind=srv/nginx.conf:/etc/nginx/nginx.conf",
         "bind=srv/sites:/etc/nginx/conf.d/",
+        "bind=srv/haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg",
     ] {
         assert_eq!(place(settings), Some(Place::NoData), "{settings}");
     }
@@ -121,6 +122,7 @@ fn database_is_the_mount_with_the_data_directory() {
             "image=postgres volume=v:/var/lib/postgresql/data set=PGDATA=/elsewhere",
             false,
         ),
+        ("image=redis bind=srv/redis.conf:/data/redis.conf", false),
         ("image=postgres-exporter volume=v:/data", false),
         ("image=shop volume=v:/data", false),
         ("image=shop volume=v:/var/lib", false),
