@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use super::class::enclosing;
 use super::homes::Homes;
 use super::spec::Replica;
 use crate::api::admin::{LocalVolume, SharedDirectories, VolumePin};
@@ -146,8 +147,7 @@ impl<'a> Loader<'a> {
         let follows_nested =
             |name: &&String| policy.as_ref().is_some_and(|it| it.follows_nested(name));
         for path in replica.volumes().filter(follows_nested) {
-            let parents = Path::new(path).ancestors().filter_map(Path::to_str);
-            for parent in parents.filter(|it| *it != "/") {
+            for parent in enclosing(path) {
                 self.load_volume(parent)?;
             }
             self.load_volume(&format!("{path}/"))?;

@@ -22,6 +22,7 @@ use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Annotations, Cluster, ContainerSpec, Mount, ServiceSpec, Task, TaskSpec};
 use crate::storage::external::mount_table::is_network_type;
 use names::{EACH_TASK, Scope, Source, depends_on_node};
+pub(super) use paths::enclosing;
 use servers::DataDirectory;
 pub(crate) use servers::image_name;
 

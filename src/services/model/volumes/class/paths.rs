@@ -52,6 +52,16 @@ pub(super) fn holds_no_data(path: &Path, target: &Path) -> bool {
         || (SETTINGS_DIRS.iter().any(|it| target.starts_with(it)) && is_settings(target))
 }
 
+/// Returns the paths above a directory other than `/`, and the volume in whose `_data` it lies.
+pub(crate) fn enclosing(directory: &str) -> impl Iterator<Item = &str> {
+    let path = Path::new(directory);
+    let volume =
+        within_volume(path).and_then(|_| path.strip_prefix(DOCKER_VOLUMES_DIR).ok()?.iter().next());
+    let parents = path.ancestors().skip(1).filter(|it| it.parent().is_some());
+    let names = parents.map(Path::as_os_str).chain(volume);
+    names.filter_map(|it| it.to_str())
+}
+
 pub(super) fn is_settings(path: &Path) -> bool {
     has_suffix(path, SETTINGS_SUFFIXES)
 }

@@ -10,12 +10,11 @@ mod neighbors;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) use apart::{LeftData, MissedData};
 
-use super::class::Affinity;
+use super::class::{Affinity, enclosing};
 use super::copy::{DataCopy, home_of};
 use super::decision::{Home, by_node};
 use super::maintenance::{Key, MaintenanceOp};
@@ -155,8 +154,7 @@ impl Homes {
         for name in BTreeSet::from_iter(replicas.iter().flat_map(Replica::mounted)) {
             queries.push(Query::volumes_named(name));
             if policy.follows_nested(name) {
-                let parents = Path::new(name).ancestors().skip(1).filter_map(Path::to_str);
-                queries.extend(parents.map(Query::volumes_named));
+                queries.extend(enclosing(name).map(Query::volumes_named));
                 queries.push(Query::volumes_below(&format!("{name}/")));
             }
         }

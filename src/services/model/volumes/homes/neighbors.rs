@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::path::Path;
 
 use super::{Entry, FOLLOWED_SLOTS_MAX, Homes, Owner};
 use crate::api::naming::node_display_name;
 use crate::api::{release, task};
-use crate::services::model::volumes::class::{Affinity, image_name};
+use crate::services::model::volumes::class::{Affinity, enclosing, image_name};
 use crate::services::model::volumes::copy::DataCopy;
 use crate::services::model::volumes::decision::{
     Decision, Facts, Home, Neighbor, NeighborData, NeighborHome,
@@ -96,14 +95,13 @@ impl Homes {
     }
 
     /// Returns the names that stand for the same data as `volume`. Within a stack, and for a job, those
-    /// of a directory include the paths above and below it.
+    /// of a directory include the paths above and below it, and the volume that it lies in.
     fn overlapping<'a>(&'a self, volume: &'a str, policy: &Policy) -> BTreeSet<&'a str> {
         let mut names = BTreeSet::from([volume]);
         if !policy.follows_nested(volume) {
             return names;
         }
-        names.extend(Path::new(volume).ancestors().filter_map(Path::to_str));
-        names.remove("/");
+        names.extend(enclosing(volume));
 
         let below = format!("{volume}/");
         let written = self.writers.range((below.clone(), String::new())..);
