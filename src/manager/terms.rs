@@ -167,7 +167,7 @@ pub(super) async fn transfer_leadership(member: &Handle) {
     if member.leadership().borrow().term().is_none() || member.is_sole_voter() {
         return;
     }
-    match member.transfer_leadership().await {
+    match member.transfer_leadership_urgently().await {
         Ok(()) => tracing::info!("leadership transferred"),
         Err(error) => tracing::warn!(%error, "leadership transfer failed"),
     }

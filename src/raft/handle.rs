@@ -424,11 +424,22 @@ impl Handle {
     /// Transfers leadership to a reachable voter (see `Node::transferee`), and waits for the new
     /// leader.
     pub(crate) async fn transfer_leadership(&self) -> Result<(), RaftError> {
-        let deadline = Instant::now() + STALL_TIMEOUT;
+        self.transfer(/* is_urgent */ false).await
+    }
+
+    /// Like [`Handle::transfer_leadership`], but waits only briefly for the writes in flight.
+    pub(crate) async fn transfer_leadership_urgently(&self) -> Result<(), RaftError> {
+        self.transfer(/* is_urgent */ true).await
+    }
+
+    async fn transfer(&self, is_urgent: bool) -> Result<(), RaftError> {
+        let mut deadline = None;
         let mut leadership = self.leadership();
         loop {
             let (reply, response) = oneshot::channel();
-            self.shared.inbox.push_request(Request::Transfer { reply });
+            self.shared
+                .inbox
+                .push_request(Request::Transfer { reply, is_urgent });
             let has_stepped_down = match response.await.unwrap_or(Err(RaftError::NoRaftMember)) {
                 Ok(()) => false,
                 // An earlier attempt or another caller's transfer may have just taken effect.
@@ -436,6 +447,8 @@ impl Handle {
                 Err(error) => return Err(error),
             };
 
+            // The first reply may have waited long for the log to commit.
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + STALL_TIMEOUT);
             let replaced = leadership.wait_for(|state| {
                 matches!(state, Leadership::Follower { leader: Some(id) } if *id != self.raft_id())
             });

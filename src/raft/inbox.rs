@@ -68,6 +68,8 @@ pub(crate) enum Request {
     /// Transfer leadership. The reply is sent when the transfer starts.
     Transfer {
         reply: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
+        /// Whether to wait only briefly for the writes in flight.
+        is_urgent: bool,
     },
     /// Ask the leader to transfer leadership to this member.
     TakeLeadership,

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// How long a transfer waits for the log to commit. With fsyncs of 8 s, that takes up to 16 s.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for a leader that is stopping, or has a fault that may keep its log from being applied.
+pub(super) const URGENT_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -160,15 +162,15 @@ pub(super) struct LeaderTransfer {
 }
 
 impl LeaderTransfer {
-    /// Requests a transfer, or joins the pending one.
-    pub(crate) fn request(&mut self, reply: Option<TransferReply>, now: Instant) {
-        self.deadline.get_or_insert(now + DRAIN_TIMEOUT);
+    /// Requests a transfer that starts by the `deadline`, or joins the pending one.
+    pub(crate) fn request(&mut self, reply: Option<TransferReply>, deadline: Instant) {
+        self.deadline = Some(self.deadline.map_or(deadline, |it| it.min(deadline)));
         self.replies.extend(reply);
     }
 
     /// Requests a transfer to a voter that has asked for it.
     pub(crate) fn request_for(&mut self, raft_id: u64, now: Instant) {
-        self.request(None, now);
+        self.request(None, now + COMMIT_TIMEOUT);
         self.requester = Some(raft_id);
     }
 
@@ -205,6 +207,17 @@ impl LeaderTransfer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn urgent_transfer_does_not_wait_as_long_as_a_pending_one() {
+        let (now, mut transfer) = (Instant::now(), LeaderTransfer::default());
+        transfer.request_for(2, now);
+        assert!(!transfer.is_due(false, now + URGENT_COMMIT_TIMEOUT));
+
+        transfer.request(None, now + URGENT_COMMIT_TIMEOUT);
+        transfer.request_for(2, now);
+        assert!(transfer.is_due(false, now + URGENT_COMMIT_TIMEOUT));
+    }
 
     #[test]
     fn leader_is_announced_after_applying_its_log() {

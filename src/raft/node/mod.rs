@@ -53,7 +53,9 @@ use disk_space::DiskSpace;
 use divergence::DivergenceMark;
 use election::ElectionTimer;
 use first_election::FirstElection;
-use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
+use leadership::{
+    COMMIT_TIMEOUT, Effect, LeaderState, LeaderTransfer, TransferReply, URGENT_COMMIT_TIMEOUT,
+};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
 use read_index::ReadIndex;
@@ -523,7 +525,7 @@ impl<L: LogStore> Node<L> {
                 committed,
                 "applier is wedged; transferring leadership"
             );
-            self.transfer.request(None, now);
+            self.transfer.request(None, now + URGENT_COMMIT_TIMEOUT);
         }
 
         if can_transfer
@@ -532,7 +534,7 @@ impl<L: LogStore> Node<L> {
         {
             tracing::warn!(error, "disk fault; transferring leadership");
             self.last_fault_transfer = Some((self.raw.raft.term, now));
-            self.transfer.request(None, now);
+            self.transfer.request(None, now + URGENT_COMMIT_TIMEOUT);
         }
 
         self.publish_status();
@@ -771,7 +773,9 @@ impl<L: LogStore> Node<L> {
                 }
                 Request::ReadIndex { reply } => readers.push(reply),
                 Request::Change(change) => self.begin_conf_change(change, now),
-                Request::Transfer { reply } => self.begin_transfer(reply, now),
+                Request::Transfer { reply, is_urgent } => {
+                    self.begin_transfer(reply, is_urgent, now)
+                }
                 Request::TakeLeadership if self.pending.is_none() && !self.divergence.is_set() => {
                     self.raw.transfer_leader(self.raw.raft.id)
                 }
@@ -1274,9 +1278,14 @@ impl<L: LogStore> Node<L> {
         Ok(())
     }
 
-    fn begin_transfer(&mut self, reply: TransferReply, now: Instant) {
+    fn begin_transfer(&mut self, reply: TransferReply, is_urgent: bool, now: Instant) {
+        let wait = if is_urgent {
+            URGENT_COMMIT_TIMEOUT
+        } else {
+            COMMIT_TIMEOUT
+        };
         match self.transferee() {
-            Ok(_) => self.transfer.request(Some(reply), now),
+            Ok(_) => self.transfer.request(Some(reply), now + wait),
             Err(error) => drop(reply.send(Err(error))),
         }
     }

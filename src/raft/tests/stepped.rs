@@ -217,7 +217,10 @@ impl Member {
 
     fn transfer(&mut self) -> oneshot::Receiver<Result<(), RaftError>> {
         let (reply, result) = oneshot::channel();
-        self.request(Request::Transfer { reply });
+        self.request(Request::Transfer {
+            reply,
+            is_urgent: false,
+        });
         result
     }
 

@@ -547,7 +547,13 @@ impl Cluster {
         };
         if leader == host {
             let (reply, _) = tokio::sync::oneshot::channel();
-            return self.request(leader, Request::Transfer { reply });
+            return self.request(
+                leader,
+                Request::Transfer {
+                    reply,
+                    is_urgent: false,
+                },
+            );
         }
 
         self.hosts[host].demoted = true;
