@@ -86,6 +86,10 @@ pub(crate) async fn orphan_with_retries(store: &Store, node_id: &str) -> Result<
                 tracing::warn!(node_id, %error, "orphaning tasks failed; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
+            // The next leader's sweep does the rest.
+            Err(StoreError::Propose(ProposeError::NotLeader | ProposeError::LostLeadership)) => {
+                return Ok(());
+            }
             result => return result,
         }
     }

@@ -13,7 +13,7 @@ use crate::api::admin::{
 use crate::api::naming::{describe_volumes, node_display_name};
 use crate::api::pair;
 use crate::api::task::{self, ASSIGNED, COMPLETE, RUNNING};
-use crate::api::types::{Node, Service, Task};
+use crate::api::types::{Node, Service, Task, Volume};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::moves;
 use crate::services::model::remedy::Remedy;
@@ -71,6 +71,15 @@ pub(super) async fn release(
         local @ (Ok(_) | Err(NotFound { .. } | FailedPrecondition(_))) => local,
         Err(error) => return Err(error),
     };
+    // A change of leader could otherwise fail a request that is complete.
+    let by_name = By::Name(request.name.clone());
+    if control.store.view(|view| view.count::<Volume>(by_name))? == 0 {
+        return Ok(ReleaseVolumeResponse {
+            released: released?,
+            ..Default::default()
+        });
+    }
+
     let detached = control.update(move |tx| cluster_volumes::release(tx, &request));
     match (released, detached.await) {
         (Err(error), Err(NotFound { .. })) => Err(error),
