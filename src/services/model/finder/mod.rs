@@ -198,7 +198,7 @@ impl<'a> Waits<'a> {
             volumes.load_host(&home.node_id, &home.hostname)?;
             let homes = volumes.homes();
             remedies.extend(diagnosis::move_away(homes, &service, task, home));
-            let is_lost = old.is_none() && !diagnosis::is_under_maintenance(homes, home);
+            let is_lost = old.is_none() && !is_planned;
             remedies.extend(diagnosis::leave(homes, editable, task, home, is_lost));
         }
 

@@ -128,7 +128,7 @@ impl Outage {
 
 /// Returns true if the node with a task's data is drained but not down. Activating the node brings
 /// the data back, so no remedy may suggest giving that data up.
-pub(crate) fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
+fn is_under_maintenance(homes: &Homes, home: &Home) -> bool {
     let node = homes.nodes().get(&home.node_id);
     node.is_some_and(|node| task::is_drained(node) && !task::is_down(node))
 }
