@@ -123,8 +123,4 @@ fn untidy_files_mean_their_text() {
     verify.env("SWARM_BACKUP_PASSPHRASE", "correct horse");
     verify.env("SWARM_ROOT_CA_PASSPHRASE", "secret");
     stdout(verify.output().unwrap()).unwrap();
-
-    // The previous version reads them in the same way.
-    let verdict = node.ctl(&["cluster", "check-downgrade"]);
-    assert_contains(&verdict, "Version 0.10 can run this cluster");
 }

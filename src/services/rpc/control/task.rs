@@ -196,10 +196,14 @@ impl<'a> Presenter<'a> {
     /// Returns a task with its [desired state](Self::desired_state), and a status that also says
     /// why it waits, or that its node has not reported on it.
     fn show(&self, task: Arc<Task>) -> ControlResult<Task> {
-        let desired_state = self.desired_state(&task)?;
+        let wait = self.wait_for_down_node(&task)?;
+        let desired_state = match wait {
+            Some(_) => RUNNING,
+            None => self.desired_state_without_wait(&task)?,
+        };
         let mut shown = if self.unreported_ids.contains(&task.id) {
             as_unreported(Arc::unwrap_or_clone(task))
-        } else if let Some(wait) = self.wait_for_down_node(&task)? {
+        } else if let Some(wait) = wait {
             as_pending(Arc::unwrap_or_clone(task), &wait)
         } else {
             with_wait(self.tx, &self.waits, task, self.now)?
@@ -225,9 +229,13 @@ impl<'a> Presenter<'a> {
     ///   during its pull. Terraform would otherwise see only the old task, and report success. So is
     ///   the task of a database, which is not told to start before it has a node.
     fn desired_state(&self, task: &Arc<Task>) -> ControlResult<i32> {
-        if self.wait_for_down_node(task)?.is_some() {
-            return Ok(RUNNING);
+        match self.wait_for_down_node(task)? {
+            Some(_) => Ok(RUNNING),
+            None => self.desired_state_without_wait(task),
         }
+    }
+
+    fn desired_state_without_wait(&self, task: &Task) -> ControlResult<i32> {
         if self.would_be_shut_down(task)? {
             return Ok(SHUTDOWN);
         }
