@@ -187,6 +187,12 @@ fn drained_host_may_reboot_but_not_stay_away() {
         cluster.listen(3 * MINUTE),
         ["critical volume_unavailable db"]
     );
+
+    cluster.run("boot n1\nactivate n1");
+    assert_eq!(
+        cluster.listen(3 * MINUTE),
+        ["cleared volume_unavailable db"]
+    );
 }
 
 mod integration {
