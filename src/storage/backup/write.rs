@@ -370,8 +370,7 @@ fn drop_deleted_secrets(db: &Db, reserve_bytes: u64) -> Result<(), BackupError> 
 
     // Configs can be most of the state. Their data never changes, so only a deletion leaves
     // something behind, and no other table has deletions any more.
-    let has_deletions = |file: &TableFile| file.family == ColumnFamily::Obj && file.has_deletions;
-    if db.table_files()?.iter().any(has_deletions) {
+    if db.may_have_deletions(ColumnFamily::Obj) {
         rewrite(CONFIG, CONFIG + 1)?;
     }
     Ok(())

@@ -147,8 +147,6 @@ pub struct TableFile {
     pub family: ColumnFamily,
     pub path: PathBuf,
     pub bytes: u64,
-    /// Whether it may record a deletion. This or another file may then hold the deleted value.
-    pub has_deletions: bool,
 }
 
 /// An open database. Thread-safe, but writers of rows must hold `Store::lock_applier`.
@@ -761,6 +759,16 @@ impl Db {
             .map_err(|error| rocksdb_error("query", &self.path, error))
     }
 
+    /// Returns false only if no SST file of a family records a deletion. Any file could otherwise hold
+    /// the deleted value.
+    pub(super) fn may_have_deletions(&self, family: ColumnFamily) -> bool {
+        // The list of live files has the counts of only 20 files. This property reads those of all.
+        let name = rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
+        let totals = self.db.property_value_cf(self.family(family), name);
+        let totals = totals.ok().flatten().unwrap_or_default();
+        !totals.split("; ").any(|it| it == "# deletions=0")
+    }
+
     /// Lists the live SST files.
     pub fn table_files(&self) -> Result<Vec<TableFile>, DbError> {
         let files = self.db.live_files();
@@ -771,8 +779,6 @@ impl Db {
                 family: ColumnFamily::ALL.into_iter().find(has_name)?,
                 path: self.path.join(file.name.trim_start_matches('/')),
                 bytes: file.size as u64,
-                // RocksDB reads the counts of only 20 files at a time, and gives 0 for the others.
-                has_deletions: file.num_deletions > 0 || file.num_entries == 0,
             })
         });
         Ok(files.collect())

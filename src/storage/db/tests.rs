@@ -707,28 +707,36 @@ fn only_a_repaired_database_opens_without_its_applied_index() {
 }
 
 #[test]
-fn deletions_are_reported_for_more_files_than_rocksdb_counts() {
+fn one_deletion_is_found_among_more_files_than_rocksdb_counts() {
     const FILES: u8 = 30;
-    let temp = tempfile::tempdir().unwrap();
-    let path = temp.path().join("db");
-    let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
-    let manual = [
-        ("disable_auto_compactions", "true"),
-        ("level0_stop_writes_trigger", "99"),
-    ];
-    db.db
-        .set_options_cf(db.family(ColumnFamily::Obj), &manual)
-        .unwrap();
-    for key in 0..FILES {
-        let mut changes = db.changes();
-        changes.delete(ColumnFamily::Obj, &[key]);
-        changes.commit().unwrap();
-        db.flush().unwrap();
-    }
-    drop(db);
+    for deleted in [None, Some(0), Some(FILES / 2), Some(FILES - 1)] {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("db");
+        let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
+        let manual = [
+            ("disable_auto_compactions", "true"),
+            ("level0_stop_writes_trigger", "99"),
+        ];
+        db.db
+            .set_options_cf(db.family(ColumnFamily::Obj), &manual)
+            .unwrap();
+        for key in 0..FILES {
+            let mut changes = db.changes();
+            if deleted == Some(key) {
+                changes.delete(ColumnFamily::Obj, &[key]);
+            } else {
+                changes.put(ColumnFamily::Obj, &[key], b"");
+            }
+            changes.commit().unwrap();
+            db.flush().unwrap();
+        }
+        drop(db);
 
-    let db = Db::open_read_only(&path, &ring(), &DbOptions::default()).unwrap();
-    let mut files = db.table_files().unwrap();
-    files.retain(|file| file.family == ColumnFamily::Obj && file.has_deletions);
-    assert_eq!(files.len(), usize::from(FILES));
+        let db = Db::open_read_only(&path, &ring(), &DbOptions::default()).unwrap();
+        assert_eq!(
+            db.may_have_deletions(ColumnFamily::Obj),
+            deleted.is_some(),
+            "{deleted:?}"
+        );
+    }
 }
