@@ -53,7 +53,7 @@ fn assert_same_bytes<R: Record>(
 fn records_of_earlier_releases_are_encoded_as_they_were() {
     let mut covered = BTreeSet::new();
     for version in [
-        "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0",
+        "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0",
     ] {
         let temp = tempfile::tempdir().unwrap();
         let archive = format!("tests/data/release-{version}/manager.tar.gz");
@@ -78,11 +78,13 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             ClusterVersions: |_, _| ();
             ClusterVolumeState: |_, id| id;
             CredentialVersion: |_, id| id;
+            DatabaseClaim: |it, _| (&it.files, &it.node_id);
             NodeDrain: |it, _| &it.node_id;
             DrainStatus: |it, _| &it.node_id;
             HistoryRecord: |_, id| id;
             StoredJoinToken: |_, id| id;
             LocalVolume: |it, _| (&it.name, it.slot);
+            ServiceMove: |it, _| &it.name();
             NetworkKeyRotation: |_, _| ();
             OpenFindings: |_, _| ();
             StoredRemovedNode: |_, id| id;
@@ -93,6 +95,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
             ScheduleState: |_, id| id;
             SharedDirectories: |it, _| &it.service;
             StoredUpdates: |_, id| id;
+            VolumeDevice: |it, _| &it.name;
             VolumePin: |it, _| &it.service;
             VolumesWithOptions: |_, id| id;
         };
@@ -100,7 +103,7 @@ fn records_of_earlier_releases_are_encoded_as_they_were() {
         assert!(!view.history_salt().unwrap().is_empty());
         covered.extend(rows);
     }
-    assert_eq!(covered.len(), 20, "{covered:?}");
+    assert_eq!(covered.len(), 24, "{covered:?}");
 }
 
 #[test]
@@ -118,12 +121,11 @@ fn tables_without_frozen_records_keep_their_names_and_type_urls() {
         "credential-version.credential-s",
         "swarmmanager.v1.CredentialVersion",
     );
-    let names = vec!["a".into(), "b".into()];
     check(
-        VolumesWithOptions { names },
-        "id",
-        "volumes-with-options.c14cddc033f64b9dea80ea675cf280a0",
-        "swarmmanager.v1.VolumesWithOptions",
+        EngineHost::default(),
+        "n",
+        "engine-host.engine-host-n",
+        "swarmmanager.v1.EngineHost",
     );
 }
 

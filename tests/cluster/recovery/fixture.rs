@@ -20,6 +20,7 @@ const RELEASE_0_7_0: Fixture = Fixture("release-0.7.0", 1_798_872_766);
 const RELEASE_0_8_0: Fixture = Fixture("release-0.8.0", 1_798_971_411);
 const RELEASE_0_9_0: Fixture = Fixture("release-0.9.0", 1_799_077_177);
 const RELEASE_0_10_0: Fixture = Fixture("release-0.10.0", 1_799_153_903);
+const RELEASE_0_11_0: Fixture = Fixture("release-0.11.0", 1_799_485_716);
 const UNTIDY_0_9_0: Fixture = Fixture("untidy-0.9.0", 1_799_129_891);
 /// The recovery epoch of [`RECOVERED`].
 const EPOCH: &str = "10189293447242451809";
@@ -93,6 +94,7 @@ fn earlier_backups_verify_although_their_certificates_have_expired() {
         RELEASE_0_8_0,
         RELEASE_0_9_0,
         RELEASE_0_10_0,
+        RELEASE_0_11_0,
     ] {
         let node = unpack(fixture, &[]);
         node.set_clock(THIRTY_YEARS_SECS);
@@ -488,4 +490,37 @@ fn backups_of_0_10_0_are_restored() {
     offline(&node, "restore encrypted-backup state");
 
     assert_serves_directories(&mut node);
+}
+
+/// Asserts that `state` has the records of [`RELEASE_0_11_0`], and that a manager honours them.
+fn assert_serves_claims_and_moves(node: &mut Swarmd) {
+    assert_contains(&offline(node, "verify state --index"), "no corruption");
+    assert_contains(&offline(node, "ls state database-claim"), "rows");
+    assert_contains(&offline(node, "ls state volume-device"), "share");
+
+    node.start_and_wait_ready();
+    assert_contains(&node.ctl(&["service", "ls"]), "nginx:1.27");
+    assert_contains(&node.ctl(&["secret", "ls"]), "password");
+    let refusal = failure_stderr(&node.ctl_output(&["volume", "release", "pages"]));
+    assert_contains(&refusal, "it is being moved to node second");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn state_directory_of_0_11_0_starts() {
+    let mut node = unpack(RELEASE_0_11_0, &[]);
+    assert_serves_claims_and_moves(&mut node);
+    assert_contains(&node.ctl(&["config", "ls"]), "unflushed");
+}
+
+#[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
+fn backups_of_0_11_0_are_restored() {
+    let mut node = unpack(RELEASE_0_11_0, &[FORCE]);
+    std::fs::remove_dir_all(node.state_dir()).unwrap();
+
+    offline(&node, "restore backup other");
+    offline(&node, "restore encrypted-backup state");
+
+    assert_serves_claims_and_moves(&mut node);
 }
