@@ -12,10 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::class::names::{NAME_BYTES_MAX, Scope, Source as Name};
-use super::class::{Affinity, DataMount, DataUse, Place, device_of};
+use super::class::{Affinity, DataMount, Place, device_of};
 use super::copy::home_of;
 use super::decision::Home;
-use super::loader::ByVolume;
 use super::spec::VOLUMES_PER_TASK_MAX;
 use super::stored;
 use crate::api::admin::{LocalVolume, VolumeCopy, VolumeDevice};
@@ -25,7 +24,7 @@ use crate::api::types::{Mount, Service, ServiceSpec, mount};
 use crate::services::model::remedy::volume_removal;
 use crate::storage::dir::remedy::shell_word;
 use crate::storage::records::hashed_id;
-use crate::storage::{Derived as _, Lookup, Query, Source, StoreError, Tx};
+use crate::storage::{Query, Source, StoreError, Tx};
 
 /// Maximum number of a service's slots whose volume names are examined.
 const SLOTS_MAX: u64 = 16;
@@ -33,7 +32,7 @@ const SLOTS_MAX: u64 = 16;
 /// Returns the reason to refuse a create or update that gives a volume another device than the Engines
 /// have. `old` is the spec before an update.
 pub(crate) fn obstacle(
-    source: &Tx,
+    source: &impl Source,
     service: &Service,
     old: Option<&ServiceSpec>,
 ) -> Result<Option<String>, StoreError> {
@@ -99,34 +98,17 @@ pub(crate) fn obstacle(
     Ok(None)
 }
 
-/// Returns true if a new writable mount without options must not take a share's volume as it is. A share
-/// has no home, so its task may get a node without that volume. That is accepted for a tool beside the
-/// service that has the options, but not for a database.
-fn drops_share(tx: &Tx, spec: &ServiceSpec, new: &Mount) -> Result<bool, StoreError> {
-    let records = || tx.find_records(Query::<LocalVolume>::volumes_named(&new.source));
-    let is_home = |copy: &VolumeCopy| !copy.left_behind && !copy.is_hint;
-    if !had_other_device(tx, new)?
-        || records()?
-            .iter()
-            .any(|it| it.record.copies.iter().any(is_home))
-    {
+/// Returns true if a new writable mount without options names a share's volume. A share has no home, so
+/// the task may get a node without that volume. That is not so if the service has local data there.
+fn drops_share(source: &impl Source, spec: &ServiceSpec, new: &Mount) -> Result<bool, StoreError> {
+    if !had_other_device(source, new)? {
         return Ok(false);
     }
-    if DataUse::of(spec).database_mount() == Some(new) {
-        return Ok(true);
-    }
-
-    for id in Lookup::<ByVolume>::read_in(tx, |index| index.ids(&new.source))? {
-        let other = tx.get::<Service>(&id)?.unwrap_or_default();
-        let mounts = named_volumes(other.spec());
-        if mounts
-            .get(&*new.source)
-            .is_some_and(|it| !device_of(it).is_empty())
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+    let copies = stored::copies_of(
+        &stored::get(source, &new.source, 1)?,
+        &spec.annotations().name,
+    );
+    Ok(home_of(&copies).is_none())
 }
 
 /// Returns true if a service has mounted this volume from another share or plugin. No record says which

@@ -337,12 +337,6 @@ impl<'a> DataUse<'a> {
         !self.is_command && !self.is_unguarded() && self.has_data_directory()
     }
 
-    /// Returns the mount with the tasks' [database](Self::is_database).
-    pub(super) fn database_mount(&self) -> Option<&'a Mount> {
-        let (directory, _) = self.data_directory().filter(|_| self.is_database())?;
-        Some(directory.mount)
-    }
-
     /// Returns the target of the anonymous volume that holds the tasks' database, if one does and no
     /// label says that the data does not matter. Each new task gets an empty one.
     pub fn anonymous_database(&self) -> Option<&'a str> {
