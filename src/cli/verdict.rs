@@ -46,10 +46,10 @@ fn salvage_command(backup: &Path) -> String {
     format!("swarm-db salvage {}", shell_word(&backup.to_string_lossy()))
 }
 
-/// Returns the command that salvages an encrypted backup. `FILE` stands for its passphrase file.
+/// Returns the command that salvages an encrypted backup. It asks for the passphrase.
 pub fn salvage_sealed_command(backup: &Path) -> String {
     format!(
-        "{PASSPHRASE_ENV}=\"$(cat FILE)\" {}",
+        "IFS= read -rsp 'Passphrase: ' typed && {PASSPHRASE_ENV}=$typed {}",
         salvage_command(backup)
     )
 }
