@@ -35,7 +35,7 @@ pub(super) fn describe_replicas(
         return Ok(was_single.then(|| {
             format!(
                 "service {name} now has {replicas} replicas, and each new one starts an empty database \
-                 on another node; unless they form a cluster: docker service scale {name}=1"
+                 on another node; unless they form a cluster: `docker service scale {name}=1`"
             )
         }));
     }
@@ -54,7 +54,7 @@ pub(super) fn describe_replicas(
             let data = describe_volumes(&[data]);
             format!(
                 "service {name} runs several replicas on one node, which all write to {data}; if \
-                 it is a database, that corrupts it: docker service scale {name}={node_count}"
+                 it is a database, that corrupts it: `docker service scale {name}={node_count}`"
             )
         }));
     }
@@ -67,7 +67,7 @@ pub(super) fn describe_replicas(
     Ok(volume.map(|volume| {
         format!(
             "service {name} now has {replicas} replicas, which share volume {volume} on one node \
-             and have separate copies on others; if it is a database: docker service scale {name}=1"
+             and have separate copies on others; if it is a database: `docker service scale {name}=1`"
         )
     }))
 }
