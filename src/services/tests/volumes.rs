@@ -38,7 +38,7 @@ use crate::services::testutil::group::FakeGroup;
 use crate::services::testutil::{World, objects};
 use crate::storage::{By, Record as _, Source as _, Store};
 
-/// Prints the plan of a move, or takes a step of it as the command `owner`, which copies all data.
+/// Prints the plan of a move, or takes a step of it as the command `owner`, which copies written data.
 async fn take_step(
     control: &ControlService,
     store: &Store,
@@ -78,6 +78,7 @@ async fn take_step(
     } else {
         plan.data
             .iter_mut()
+            .filter(|it| it.is_written)
             .for_each(|it| it.set_on_target(OnTarget::PartialCopy));
     }
 

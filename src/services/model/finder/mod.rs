@@ -394,7 +394,7 @@ impl<'a> Waits<'a> {
         results: &mut Option<Arc<Survey>>,
     ) -> Result<Found, StoreError> {
         let decision = self.decide(task)?;
-        if let Some(found) = self.for_data(service, &decision) {
+        if let Some(found) = self.for_data(service, task, &decision) {
             return Ok(found);
         }
 
@@ -549,7 +549,7 @@ impl<'a> Waits<'a> {
 
     /// Explains why a task's local volumes rule out every node, whatever its capacity, if they do.
     /// `decision` is a result of [`Waits::decide`], which has loaded the nodes that it names.
-    fn for_data(&self, service: &Service, decision: &Decision) -> Option<Found> {
+    fn for_data(&self, service: &Service, task: &Task, decision: &Decision) -> Option<Found> {
         let volumes = self.volumes.borrow();
         let remedies = match decision {
             Decision::Require(home) => {
@@ -571,8 +571,8 @@ impl<'a> Waits<'a> {
             Decision::Conflict(homes) => {
                 diagnosis::resolve_conflict(volumes.homes(), service, homes)
             }
-            Decision::Outdated { home, .. } => {
-                diagnosis::resolve_outdated(volumes.homes(), service, home)
+            Decision::Outdated { home, input } => {
+                diagnosis::resolve_outdated(volumes.homes(), service, task, home, input)
             }
             Decision::AwaitHome { service, .. } => vec![Remedy::Explain {
                 service: service.clone(),
@@ -601,7 +601,7 @@ impl<'a> Waits<'a> {
         }
 
         if task::is_down(&node)
-            && let Some(found) = self.for_data(service, &self.decide(task)?)
+            && let Some(found) = self.for_data(service, task, &self.decide(task)?)
         {
             return Ok(found);
         }

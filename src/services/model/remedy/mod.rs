@@ -118,6 +118,11 @@ pub enum Remedy {
     Move {
         replica: String,
     },
+    /// Move a replica with its own data to the `node` with the volume that it reads.
+    MoveToInput {
+        replica: String,
+        node: NodeRef,
+    },
     /// Go on with an interrupted move to `node`.
     FinishMove {
         replica: String,
@@ -439,6 +444,10 @@ impl Remedy {
             Remedy::Move { replica } => {
                 format!("to move it with its data, run `swarmctl service move {replica} NODE`")
             }
+            Remedy::MoveToInput { replica, node } => format!(
+                "to follow its input with its own data, run `swarmctl service move {replica} {}`",
+                names.word(&node.id)
+            ),
             Remedy::FinishMove { replica, node } => format!(
                 "to finish the move to node {}, run `swarmctl service move {replica} {}`",
                 node.name,

@@ -239,16 +239,29 @@ pub(crate) fn leave(
     remedies
 }
 
-/// Returns the two ways out for a replica that would read an outdated copy on its `home`: to stay with
-/// that copy, or to follow its writer and leave its own data.
-pub(crate) fn resolve_outdated(homes: &Homes, service: &Service, home: &Home) -> Vec<Remedy> {
+/// Returns the ways out for a replica that would read an outdated copy on its `home`: to take its own data
+/// to its `input`, to stay with that copy, or to follow its writer and leave its own data.
+pub(crate) fn resolve_outdated(
+    homes: &Homes,
+    service: &Service,
+    task: &Task,
+    home: &Home,
+    input: &Home,
+) -> Vec<Remedy> {
+    let bring = move_away(homes, service, task, home).map(|_| Remedy::MoveToInput {
+        replica: short_task_name(task),
+        node: node_of(input),
+    });
     let follow = Remedy::FollowInput {
         service: service.spec().annotations().name.clone(),
         replicas: task::replicas(service),
         volumes: home.volumes.clone(),
         node: node_of(home),
     };
-    vec![pin(homes, service, home), follow]
+    bring
+        .into_iter()
+        .chain([pin(homes, service, home), follow])
+        .collect()
 }
 
 /// Returns the remedies for a task whose data is on several nodes. A job owns none of that data, so
