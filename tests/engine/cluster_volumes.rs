@@ -64,8 +64,7 @@ impl Site {
             "for node in $(docker node ls -q); do docker node update --availability pause $node; done
              docker node update --availability active host{number}"
         );
-        // An update is out of sequence if its node registers just then, as after an election.
-        wait_for(&script, TIMEOUT, || self.host(1).try_sh(&script));
+        self.host(1).sh(&script);
     }
 
     /// Waits until the volume `data` records starts of `db` on exactly these hosts.

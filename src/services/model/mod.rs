@@ -18,6 +18,7 @@ pub mod history;
 pub(crate) mod masking;
 pub(crate) mod moves;
 pub(crate) mod node_limits;
+pub(crate) mod node_versions;
 pub(crate) mod progress;
 pub mod registries;
 pub(crate) mod release;

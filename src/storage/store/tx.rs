@@ -164,6 +164,12 @@ impl Tx {
         }
     }
 
+    /// Returns the store's one value of this type. It is neither stored nor replicated, and outlasts a
+    /// transaction that fails.
+    pub(crate) fn memory<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.state.slots.get()
+    }
+
     /// Returns the version and time that written objects get, or zeros if the store sets none.
     pub(crate) fn stamp(&self) -> Stamp {
         match self.mode {

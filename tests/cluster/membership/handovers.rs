@@ -56,8 +56,13 @@ mod integration {
             Docker,
         }
 
-        /// Creates a config, and reads something. Nothing here retries.
-        async fn write_and_read(interface: Interface, socket: PathBuf, name: String) {
+        /// Creates a config, and reads or labels a node. Nothing here retries.
+        async fn write_and_read(
+            interface: Interface,
+            socket: PathBuf,
+            node_id: &str,
+            name: String,
+        ) {
             match interface {
                 Interface::Grpc => {
                     let mut control = ControlClient::new(control_socket(&socket).await.unwrap());
@@ -66,11 +71,16 @@ mod integration {
                     control.list_nodes(request).await.unwrap();
                 }
                 Interface::Docker => {
-                    let mut docker = bounded_command("docker");
-                    docker.arg(format!("--host=unix://{}", socket.display()));
-                    docker.args(["config", "create", &name, "Cargo.toml"]);
-                    let output = block_in_place(|| docker.stdin(Stdio::null()).output());
-                    stdout(output.unwrap()).unwrap();
+                    let label = format!("--label-add=last={name}");
+                    for arguments in [
+                        ["config", "create", &name, "Cargo.toml"],
+                        ["node", "update", &label, node_id],
+                    ] {
+                        let mut docker = bounded_command("docker");
+                        docker.arg(format!("--host=unix://{}", socket.display()));
+                        docker.args(arguments).stdin(Stdio::null());
+                        stdout(block_in_place(|| docker.output()).unwrap()).unwrap();
+                    }
                 }
             }
         }
@@ -89,12 +99,12 @@ mod integration {
                     Interface::Docker => node.docker_api_socket(),
                 };
                 let writes = Arc::<AtomicUsize>::default();
-                let counter = writes.clone();
+                let (counter, node_id) = (writes.clone(), id_of(node));
                 let task = tokio::spawn(async move {
                     let mut names = Vec::new();
                     while !stop.is_cancelled() {
                         let name = format!("{:x}", rand::random::<u64>());
-                        write_and_read(interface, socket.clone(), name.clone()).await;
+                        write_and_read(interface, socket.clone(), &node_id, name.clone()).await;
                         names.push(name);
                         counter.fetch_add(1, Ordering::Relaxed);
                         pace_writer().await;

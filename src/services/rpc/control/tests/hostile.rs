@@ -13,6 +13,7 @@ use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::{ids, pair, time};
 use crate::services::model::node_limits::tests::{huge_description, huge_status, list_shapes};
 use crate::services::model::node_limits::{truncate_description, truncate_status};
+use crate::services::rpc::dispatcher::{NodeUpdate, Write};
 
 fn runtime() -> tokio::runtime::Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -41,14 +42,19 @@ async fn update(env: &Fixture, node: &Node, edit: impl FnOnce(&mut NodeSpec)) ->
     status_text(&Control::update_node(&env.control, request).await)
 }
 
-/// Reads a node as a client does, and then lets the node rename itself.
-async fn read_before_rename(env: &Fixture, id: &str) -> Node {
+async fn read(env: &Fixture, id: &str) -> Node {
     let request = pair::merged(Request::new(GetNodeRequest { node_id: id.into() }));
-    let read = ok(Control::get_node(&env.control, request).await).node;
+    let response = ok(Control::get_node(&env.control, request).await);
+    response.node.unwrap()
+}
+
+/// Reads a node as a client does, and then raises its version by a write that is no status report.
+async fn read_before_rename(env: &Fixture, id: &str) -> Node {
+    let read = read(env, id).await;
     let mut renamed = Node::clone(&env.get::<Node>(id).unwrap());
     renamed.description.get_or_insert_default().hostname = ids::new_id();
     env.store.update(|tx| tx.update(renamed)).await.unwrap();
-    read.unwrap()
+    read
 }
 
 async fn remove(env: &Fixture, id: &str) -> String {
@@ -170,6 +176,38 @@ async fn node_cannot_make_its_drain_or_demotion_conflict() {
     ];
     for edit in edits {
         assert_eq!(update(&env, &demoted, edit).await, conflict);
+    }
+}
+
+#[tokio::test]
+async fn status_of_a_node_outdates_no_update_but_any_other_write_does() {
+    let env = Fixture::new();
+    let (mut swarmd, mut engine) = (node("m2", Manager, Ready), node("e2", Worker, Ready));
+    pair::link(&mut swarmd, &mut engine);
+    env.put([node("m1", Manager, Ready), swarmd, engine]).await;
+    *env.group.members.lock() = Some(vec![member(1, "m1", true), member(2, "m2", true)]);
+    let label = |spec: &mut NodeSpec| spec.annotations = labelled("", &[("a", "b")]);
+    let change_leader = async || {
+        for state in [node_status::State::Unknown, Ready] {
+            let write = Write::Node("e2".into(), NodeUpdate::new(state, ""));
+            let result = env.store.update(|tx| write.apply_without_session(tx));
+            result.await.unwrap();
+        }
+    };
+
+    let first = read(&env, "e2").await;
+    change_leader().await;
+    assert_eq!(update(&env, &first, label).await, "OK");
+
+    // The demotion leaves the Engine's own spec as it is. The last update would undo it.
+    let second = read(&env, "e2").await;
+    change_leader().await;
+    let demote = |spec: &mut NodeSpec| spec.set_desired_role(Worker);
+    assert_eq!(update(&env, &second, demote).await, "OK");
+    change_leader().await;
+    for outdated in [first, second] {
+        let result = update(&env, &outdated, label).await;
+        assert_eq!(result, "Unknown: update out of sequence");
     }
 }
 
