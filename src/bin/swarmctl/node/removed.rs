@@ -218,8 +218,11 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     let old_node = wait_for_new_pair(context, old_node, &new_node).await?;
     let old_spec = old_node.spec.clone().unwrap_or_default();
     if old_spec.desired_role() == NodeRole::Manager {
-        let id = old_node.id;
-        bail!("{id} is a manager; demote it first: swarmctl node demote --wait {id}");
+        bail!(
+            "node {} is a manager; demote it first with `swarmctl node demote --wait {}`",
+            node_display_name(&old_node),
+            old_node.id
+        );
     }
     if old_node.status().state() == node_status::State::Ready {
         bail!("node {} is not down and can't be removed", old_node.id);

@@ -17,12 +17,13 @@ use crate::api::types::{Node, Service, Task, Volume};
 use crate::services::model::facts::TaskFacts;
 use crate::services::model::moves;
 use crate::services::model::remedy::Remedy;
-use crate::services::model::volumes::copy::{DataCopy, Role, Since};
+use crate::services::model::volumes::copy::{DataCopy, Role, Since, home_of};
 use crate::services::model::volumes::loader::ByVolume;
 use crate::services::model::volumes::spec::Replica;
 use crate::services::model::volumes::{awaited, pin, stored, tasks};
 use crate::services::rpc::control::error::{ControlError, ControlResult};
 use crate::services::rpc::control::{ControlService, fetch, required};
+use crate::storage::dir::remedy::shell_word;
 use crate::storage::{By, Derived as _, Lookup, Query, ReadTx, Source as _, StoreError, Tx};
 
 /// Number of records per transaction. Each may bring the rewrite of a task.
@@ -158,6 +159,7 @@ pub(super) async fn transfer(
     control
         .read_object(&request.to_node_id, |_: Option<Node>| ())
         .await?;
+    refuse_outdated_copies(control, request.clone()).await?;
 
     let keys = find(control, Query::all(), move |_, copy| copy.node_id == from).await?;
     let transferred = edit_all(control, keys, move |tx, _, copy| {
@@ -169,6 +171,36 @@ pub(super) async fn transfer(
     Ok(TransferVolumesResponse {
         transferred: transferred.await?,
     })
+}
+
+/// Fails if a home would pass to the copy that a move has left behind. That copy is not empty, so neither
+/// a look at the host nor its operator would see that it is outdated.
+async fn refuse_outdated_copies(
+    control: &ControlService,
+    request: TransferVolumesRequest,
+) -> ControlResult<()> {
+    let (from, to) = (request.from_node_id.clone(), request.to_node_id.clone());
+    let is_outdated = move |volume: &LocalVolume, copy: &DataCopy| {
+        copy.node_id == to
+            && copy.role == Role::LeftByMove
+            && home_of(&stored::copies_of(volume, &copy.service))
+                .is_some_and(|home| home.node_id == from)
+    };
+    let outdated = find(control, Query::all(), is_outdated).await?;
+    if outdated.is_empty() {
+        return Ok(());
+    }
+
+    let names = Vec::from_iter(BTreeSet::from_iter(outdated.into_iter().map(|it| it.0)));
+    let words = Vec::from_iter(names.iter().map(|name| shell_word(name))).join(" ");
+    Err(ControlError::precondition(format!(
+        "cannot replace the node: a move has left an outdated copy of {} on the new one; if you have \
+         since copied the current data there, run `swarmctl volume release --node {} {words}` and \
+         try again; to go on with the outdated copy, run `swarmctl volume release --node {} {words}`",
+        describe_volumes(&names),
+        request.to_node_id,
+        request.from_node_id
+    )))
 }
 
 /// Gives an Engine that has joined again the copies of its former node.
