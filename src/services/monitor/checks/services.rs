@@ -8,9 +8,10 @@ use crate::api::release;
 use crate::api::task::has_failed;
 use crate::api::time::{self, rfc3339_secs};
 use crate::api::types::TaskState;
+use crate::api::types::node_status::State;
 use crate::services::model::facts::AllocationFailure;
 use crate::services::model::moves;
-use crate::services::model::remedy::{Remedy, Report, Retry, TaskRemedy};
+use crate::services::model::remedy::{NodeRef, Remedy, Report, Retry, TaskRemedy};
 use crate::services::model::rollout::policy::Policy;
 use crate::services::model::tasks::failures::{self, CRASH_LOOP_FAILURES};
 use crate::services::model::volumes::diagnosis::Diagnosis;
@@ -60,13 +61,31 @@ fn report_move(checks: &mut Checks<'_>, stored: &ServiceMove) {
         stored.name(),
         stored.target_name
     );
+
+    // While the target is down, a move can be cancelled, but no more than that.
+    let target = checks.facts.workload.nodes.get(&stored.target_id);
+    let node = NodeRef {
+        id: stored.target_id.clone(),
+        name: stored.target_name.clone(),
+    };
+    let fix = match (
+        target.is_some_and(|it| it.state == State::Down),
+        stored.is_cancelled,
+    ) {
+        (false, _) => Remedy::end_move(stored),
+        (true, false) => vec![Remedy::cancel_move(stored), Remedy::StartNode { node }],
+        (true, true) => vec![
+            Remedy::StartNode { node: node.clone() },
+            Remedy::RemoveNode { node },
+        ],
+    };
     let severity = critical_if(!stored.is_cancelled);
     checks.add(
         Kind::MoveUnfinished,
         severity,
         stored.service(),
         message,
-        Remedy::end_move(stored),
+        fix,
     );
 }
 
