@@ -79,6 +79,37 @@ fn directories_and_files_move_through_the_managers_host_to_a_newer_engine() {
 }
 
 #[test]
+fn ssh_asks_once_per_host_and_nothing_overwrites_its_question() {
+    if !available() {
+        return;
+    }
+    let site = Site::start(1);
+    site.start_app("");
+
+    // This ssh asks as the real one does for a password, and the answer takes a moment. It lets the
+    // scripts through, since a move without a shell takes a minute longer.
+    let ssh = r#"#!/bin/sh
+        case $* in
+        *BatchMode=yes*dial-stdio) exit 255 ;;
+        *BatchMode=yes*) ;;
+        *) printf 'Password? ' >/dev/tty; sleep 0.5; echo typed >/dev/tty ;;
+        esac
+        exec /usr/bin/ssh "$@""#;
+    std::fs::write(site.shared("ssh"), ssh).unwrap();
+    let shared = site.shared.path().display();
+    let screen = site.sh(&format!(
+        "chmod +x {shared}/ssh
+         PATH={shared}:$PATH TERM=xterm script -qec 'stty cols 80; swarmctl service move -y app host2' /dev/null"
+    ));
+
+    assert_contains(&screen, "Checking both nodes");
+    for text in ["Password?", "Password? typed"] {
+        assert_eq!(screen.matches(text).count(), 2, "{screen:?}");
+    }
+    site.assert_app_is_whole_on("host2");
+}
+
+#[test]
 fn reader_and_dumps_come_along_from_a_drained_node() {
     if !available() {
         return;

@@ -724,8 +724,16 @@ impl fmt::Display for Remedy {
 /// Returns the command that removes a volume from its Engine, where the containers of ended tasks still
 /// use it.
 pub fn volume_removal(name: &str) -> String {
+    volume_removal_steps(name).join("; ")
+}
+
+/// Returns the two commands of [`volume_removal`].
+pub fn volume_removal_steps(name: &str) -> [String; 2] {
     let name = shell_word(name);
-    format!("docker ps -aqf volume={name} | xargs -r docker rm; docker volume rm {name}")
+    [
+        format!("docker ps -aqf volume={name} | xargs -r docker rm"),
+        format!("docker volume rm {name}"),
+    ]
 }
 
 fn shell_words(words: &[String]) -> String {

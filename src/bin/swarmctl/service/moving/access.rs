@@ -26,6 +26,14 @@ pub enum Access {
     Docker(String),
 }
 
+/// Whether ssh may ask the operator for a password, or about a host key. A later login than the first may
+/// not: a progress bar would hide the question, while the replicas are stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Login {
+    First,
+    Later,
+}
+
 impl Access {
     /// Interprets the value of a flag: a URL as for `docker --host`, or the name of a context.
     pub async fn parse(text: &str) -> anyhow::Result<Access> {
@@ -60,7 +68,7 @@ impl Access {
     }
 
     /// Returns the command whose standard input and output are a connection to the Engine.
-    pub fn dial(&self) -> Command {
+    pub fn dial(&self, login: Login) -> Command {
         let mut command = Command::new("docker");
         match self {
             Access::Local => &mut command,
@@ -70,7 +78,7 @@ impl Access {
                     "" | "/" => String::new(),
                     path => shell_word(&format!("--host=unix://{path}")),
                 };
-                return ssh(url, &format!("docker {socket} system dial-stdio"));
+                return ssh(url, login, &format!("docker {socket} system dial-stdio"));
             }
         }
         .args(["system", "dial-stdio"]);
@@ -78,12 +86,12 @@ impl Access {
     }
 
     /// Runs a script on the host, and returns its output. Returns `None` if that is not possible, as with
-    /// an ssh key that may only reach the Engine.
+    /// an ssh key that may only reach the Engine, or a login that needs a password.
     pub async fn run(&self, script: &str) -> Option<String> {
         // The script goes to standard input, so that the user's login shell never parses it.
         let mut command = match self {
             Access::Local => Command::new("sh"),
-            Access::Ssh(url) => ssh(url, "sh"),
+            Access::Ssh(url) => ssh(url, Login::Later, "sh"),
             Access::Docker(_) => return None,
         };
         command
@@ -117,7 +125,7 @@ impl std::fmt::Display for Access {
     }
 }
 
-fn ssh(url: &Url, remote_command: &str) -> Command {
+fn ssh(url: &Url, login: Login, remote_command: &str) -> Command {
     let mut command = Command::new("ssh");
     command.args([
         "-T",
@@ -126,6 +134,9 @@ fn ssh(url: &Url, remote_command: &str) -> Command {
         "-o",
         "ServerAliveInterval=10",
     ]);
+    if login == Login::Later {
+        command.arg("-oBatchMode=yes");
+    }
     if !url.username().is_empty() {
         command.arg("-l").arg(decode(url.username()));
     }
@@ -148,7 +159,7 @@ mod tests {
     #[tokio::test]
     async fn url_becomes_arguments_and_one_quoted_remote_command() {
         let access = Access::parse("ssh://ops@[fd00::2]:2222/run/a%20b;c.sock");
-        let command = access.await.unwrap().dial();
+        let command = access.await.unwrap().dial(Login::First);
         let arguments = Vec::from_iter(command.as_std().get_args().skip(5));
         let remote = "docker '--host=unix:///run/a b;c.sock' system dial-stdio";
         assert_eq!(

@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use super::access::Access;
+use super::access::{Access, Login};
 
 /// Time for a call that streams no archive. It includes a login, at which ssh may ask a question.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -50,6 +50,7 @@ pub struct Engine {
     pub hostname: String,
     pub data_root: String,
     connection: Option<(SendRequest<Body>, Child)>,
+    next_login: Login,
 }
 
 impl Engine {
@@ -67,6 +68,7 @@ impl Engine {
             hostname: String::new(),
             data_root: String::new(),
             connection: None,
+            next_login: Login::First,
         };
         let remedy = format!(
             "name a user who may run docker on {node} with `{flag} ssh://USER@HOST`, or give that flag a \
@@ -77,6 +79,7 @@ impl Engine {
             .await
             .map_err(|error| anyhow!("{error}; {remedy}"))?;
 
+        engine.next_login = Login::Later;
         engine.hostname = text(&info["Name"]);
         engine.data_root = text(&info["DockerRootDir"]);
         ensure!(
@@ -170,7 +173,7 @@ impl Engine {
     async fn dial(&self) -> anyhow::Result<(SendRequest<Body>, Child)> {
         // ssh makes its input non-blocking, which must not affect its output.
         let ((output, stdout), (input, stdin)) = (socket_pair()?, socket_pair()?);
-        let mut command = self.access.dial();
+        let mut command = self.access.dial(self.next_login);
         command.stdin(stdin).stdout(stdout);
         command.stderr(Stdio::piped()).kill_on_drop(true);
         let program = command.as_std().get_program().display().to_string();

@@ -15,6 +15,7 @@ mod transfer;
 mod users;
 
 use std::collections::BTreeSet;
+use std::io::{IsTerminal as _, Write as _};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -131,11 +132,7 @@ async fn move_replicas(
     plan: ServiceMove,
 ) -> anyhow::Result<()> {
     let name = plan.name();
-    let prepared = with_spinner(
-        "Checking both nodes",
-        prepare(context, args, response, &plan),
-    )
-    .await;
+    let prepared = prepare(context, args, response, &plan).await;
     let mut transfer = prepared.map_err(|error| cannot_move(&name, error))?;
     let question = report::announce(&plan, &transfer.items);
     ensure!(args.yes || prompt::ask(question)?, "nothing was changed");
@@ -199,6 +196,7 @@ async fn prepare(
     response: &PlanMoveResponse,
     plan: &ServiceMove,
 ) -> anyhow::Result<Transfer> {
+    // A spinner would erase the questions of these logins.
     let mut transfer = Transfer {
         source: connect_source(context, args, plan).await?,
         target: connect_target(context, args, plan).await?,
@@ -219,7 +217,7 @@ async fn prepare(
         *can_sync = survey::check_space(items, target).await?;
         transfer.check_users(&plan.replicas).await
     };
-    let checked = check.await;
+    let checked = with_spinner("Checking both nodes", check).await;
     checked
         .and(transfer.remove_images().await)
         .map(|()| transfer)
@@ -289,7 +287,10 @@ fn interruption() -> std::io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
-            _ = interrupt.recv() => {}
+            // The next message overwrites the terminal's `^C`, which would make its line too long.
+            _ = interrupt.recv() => if std::io::stderr().is_terminal() {
+                let _ = std::io::stderr().write_all(b"\r");
+            },
             _ = hangup.recv() => {}
             _ = terminate.recv() => {}
         }
@@ -325,7 +326,8 @@ async fn undo(transfer: &mut Transfer, lease: &Lease) -> String {
 
 fn partial_copy_remains(plan: &ServiceMove, cause: &anyhow::Error) -> String {
     format!(
-        "node {} keeps a partial copy, which no task may mount: {}; then, {}",
+        "node {} keeps a partial copy, which no task may mount: {}; then, {}; if that node is lost, \
+         remove it from the cluster instead",
         plan.target_name,
         error_line(cause),
         Remedy::cancel_move(plan)

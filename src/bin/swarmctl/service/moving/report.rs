@@ -10,7 +10,7 @@ use swarm_manager::api::admin::{MovedReplica, ServiceMove};
 use swarm_manager::api::naming::{describe_volumes, is_directory};
 use swarm_manager::cli::output::{Format, print_data, print_json, sanitize};
 use swarm_manager::note;
-use swarm_manager::services::model::remedy::volume_removal;
+use swarm_manager::services::model::remedy::volume_removal_steps;
 use swarm_manager::services::model::volumes::class::holds_host_files;
 use swarm_manager::storage::dir::remedy::shell_word;
 
@@ -112,7 +112,7 @@ impl Report<'_> {
         ];
         for (_, item) in left.filter(|(_, item)| item.action != Action::Nested) {
             if !is_directory(&item.name) {
-                lines.push(format!("  {}", volume_removal(&item.name)));
+                lines.extend(volume_removal_steps(&item.name).map(|step| format!("  {step}")));
             } else if !holds_host_files(Path::new(&item.name)) {
                 lines.push(format!(
                     "  rm -r --one-file-system {}",
