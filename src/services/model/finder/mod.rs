@@ -399,16 +399,15 @@ impl<'a> Waits<'a> {
         }
 
         // The scheduler's error says it all if a constraint names the node with another database's files.
-        if let Decision::Pinned { node_id, .. } = &decision
-            && let Some((_, taken)) = self.volumes.borrow().homes().taken_nodes(&task.id)
+        if let Decision::Pinned { node_id, leaves } = &decision
+            && let volumes = self.volumes.borrow()
+            && let Some((_, taken)) = volumes.homes().taken_nodes(&task.id)
             && taken.contains(node_id)
+            && let Some(home) = leaves.first()
         {
-            let service = service.spec().annotations().name.clone();
+            let remedy = diagnosis::remove_constraints(volumes.homes(), service, home);
             let holders = Vec::new();
-            return Ok((
-                Cause::Node { holders },
-                vec![Remedy::SeparateSlots { service }],
-            ));
+            return Ok((Cause::Node { holders }, vec![remedy]));
         }
 
         // A start-first replacement may be waiting for another service's update to free capacity.
@@ -553,16 +552,14 @@ impl<'a> Waits<'a> {
         let volumes = self.volumes.borrow();
         let remedies = match decision {
             Decision::Require(home) => {
-                let constraints = diagnosis::unmet_constraints(volumes.homes(), service, home);
-                let service = service.spec().annotations().name.clone();
-                let (remedies, fault) = match Outage::of(volumes.homes(), home) {
+                let homes = volumes.homes();
+                let (remedies, fault) = match Outage::of(homes, home) {
                     Some(outage) => (outage.remedies.clone(), HomeFault::Outage(outage)),
-                    None if constraints.is_empty() => return None,
+                    None if diagnosis::unmet_constraints(homes, service, home).is_empty() => {
+                        return None;
+                    }
                     None => (
-                        vec![Remedy::RemoveConstraints {
-                            service,
-                            constraints,
-                        }],
+                        vec![diagnosis::remove_constraints(homes, service, home)],
                         HomeFault::Constraints,
                     ),
                 };

@@ -30,10 +30,7 @@ impl Diagnosis {
     pub(crate) fn of_missed_data(homes: &Homes, job: &Service) -> Option<Diagnosis> {
         task::schedule(job)?;
         let home = homes.missed_by_job(&Replica::of_service(job, 0)?)?;
-        let remove = Remedy::RemoveConstraints {
-            service: job.spec().annotations().name.clone(),
-            constraints: unmet_constraints(homes, job, &home),
-        };
+        let remove = remove_constraints(homes, job, &home);
         Some(Diagnosis::of_miss(&home, remove))
     }
 
@@ -274,6 +271,14 @@ pub(crate) fn resolve_conflict(homes: &Homes, service: &Service, several: &[Home
         return vec![pin(homes, service, first), pin(homes, service, second)];
     }
     vec![copy(second, node_of(first)), release(second)]
+}
+
+/// Returns the remedy that lets a service return to its `home`, which its constraints exclude.
+pub(crate) fn remove_constraints(homes: &Homes, service: &Service, home: &Home) -> Remedy {
+    Remedy::RemoveConstraints {
+        service: service.spec().annotations().name.clone(),
+        constraints: unmet_constraints(homes, service, home),
+    }
 }
 
 pub(crate) fn unmet_constraints(homes: &Homes, service: &Service, home: &Home) -> Vec<String> {
