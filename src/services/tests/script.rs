@@ -65,7 +65,7 @@ use crate::api::task::{COMPLETE, READY, RUNNING};
 use crate::api::types::control_server::Control;
 use crate::api::types::{
     Annotations, Cluster, ClusterSpec, ListTasksRequest, Node, OrchestrationConfig, Service,
-    ServiceSpec, Task, TaskStatus, Version, list_tasks_request,
+    ServiceSpec, Task, TaskState, TaskStatus, Version, list_tasks_request,
 };
 use crate::api::{generic, pair, time};
 use crate::identity::testutil::TestCluster;
@@ -285,7 +285,12 @@ impl World {
                 .runtime
                 .block_on(Control::list_tasks(&control, request))?;
             for task in response.into_inner().tasks {
-                lines.push(format!("{} {}", self.name(&task), format_states(&task)));
+                let mut line = format!("{} {}", self.name(&task), format_states(&task));
+                if task.status().state() == TaskState::Pending && !task.node_id.is_empty() {
+                    let age = time::elapsed(task.status().timestamp.unwrap(), self.now().wall);
+                    line += &format!(" for {}s", age.as_secs());
+                }
+                lines.push(line);
             }
         }
         lines.sort();

@@ -204,7 +204,9 @@ impl<'a> Presenter<'a> {
         let mut shown = if self.unreported_ids.contains(&task.id) {
             as_unreported(Arc::unwrap_or_clone(task))
         } else if let Some(wait) = wait {
-            as_pending(Arc::unwrap_or_clone(task), &wait)
+            let node = self.tx.get::<Node>(&task.node_id)?;
+            let since = node.and_then(|node| node.meta().updated_at);
+            as_pending(Arc::unwrap_or_clone(task), &wait, since)
         } else {
             with_wait(self.tx, &self.waits, task, self.now)?
         };
@@ -350,10 +352,10 @@ fn as_unreported(mut task: Task) -> Task {
 /// Returns a task on a down node as the pending task that Docker would have for a pinned service, so
 /// that a status panel lists it. It has no address and no port, because Prometheus and some proxies use
 /// every task that is meant to run, whatever its state.
-fn as_pending(mut task: Task, wait: &Wait) -> Task {
+fn as_pending(mut task: Task, wait: &Wait, since: Option<Timestamp>) -> Task {
     task.status = Some(TaskStatus {
         state: TaskState::Pending.into(),
-        timestamp: task.status().timestamp,
+        timestamp: since,
         message: "waiting for its node".to_owned(),
         ..TaskStatus::default()
     });
