@@ -43,6 +43,12 @@ fn create_web_service(manager: &Swarmd, name: &str, host: &Host, endpoint_mode: 
 
 /// Starts the standalone container `client` on the overlay, with a fixed address.
 fn start_client(engine: &Engine) {
+    // An Engine allows itself 20 s for an attachment, in which it would first finish its ingress.
+    wait_for("the ingress network is set up", TIMEOUT, || {
+        let network = stdout(engine.docker_output(&["network", "inspect", "ingress"]))?;
+        let is_set_up = network.contains("ingress-sbox");
+        is_set_up.then_some(()).ok_or(network)
+    });
     engine.docker(&[
         "run",
         "-d",
