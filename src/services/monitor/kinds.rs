@@ -263,18 +263,21 @@ mod tests {
 
     use super::Kind;
     use crate::testutil::reference;
-    use Trial::{NoCommand, Run};
+    use Trial::{NoCommand, Run, Script};
 
     /// The evidence that the first remedy of a finding works.
     enum Trial {
         /// A file, and its function that causes the finding and runs the commands as printed.
         Run(&'static str, &'static str),
+        /// Words of the finding in `ADVICE`, which causes it and makes the edit that it asks for.
+        Script(&'static str),
         /// The reason why the first remedy is not a command that ends the finding.
         NoCommand(&'static str),
     }
 
     const MONITORING: &str = "tests/cluster/api/monitoring.rs";
     const REMEDIES: &str = "tests/cluster/api/remedies.rs";
+    const ADVICE: &str = "src/services/tests/scripts/volumes_advice";
     const HOSTS: &str = "scripts/compat/remedies";
 
     fn trial(kind: Kind) -> Trial {
@@ -292,7 +295,7 @@ mod tests {
             Kind::ManagerUnreachable | Kind::EngineDown => Run(HOSTS, "stopped_units"),
             Kind::ManagerStarting => NoCommand("it ends by itself"),
             Kind::DiskFull | Kind::LowDisk => NoCommand("the operator chooses what to delete"),
-            Kind::ErasurePending => NoCommand("it ends by itself once its cause is removed"),
+            Kind::ErasurePending => Run(REMEDIES, "pending_erasure_ends_with_its_causes"),
             Kind::StorageFault => NoCommand("it may pass, or the disk needs repair"),
             Kind::Untrusted => NoCommand("the operator must find the side that is outdated"),
             Kind::DemotionDeferred => NoCommand("it ends when the other managers have recovered"),
@@ -312,8 +315,10 @@ mod tests {
                 Run(MONITORING, "doctor_names_a_backup_from_before_autolock")
             }
             Kind::BackupOldKey => Run(MONITORING, "doctor_names_a_backup_that_keeps_its_key"),
-            Kind::BackupUneven => Run(REMEDIES, "forgotten_backup_settings_are_copied"),
-            Kind::BackupOff | Kind::BackupLocal => NoCommand("the operator chooses a destination"),
+            Kind::BackupUneven | Kind::BackupOff => {
+                Run(REMEDIES, "forgotten_backup_settings_are_copied")
+            }
+            Kind::BackupLocal => NoCommand("the operator chooses a destination"),
             Kind::RootExpiring => Run(REMEDIES, "expiring_root_is_replaced"),
             Kind::RootPassphraseMissing => NoCommand("only the operator knows the passphrase"),
             Kind::RootKeyUnusable => NoCommand("the operator chooses the state to return to"),
@@ -359,10 +364,8 @@ mod tests {
                 "tests/engine/volumes.rs",
                 "first_remedy_returns_a_task_to_its_data",
             ),
-            Kind::DatabaseShared => NoCommand("only the operator knows which server to keep"),
-            Kind::DatabaseAnonymous => {
-                NoCommand("the operator saves a dump, and edits the stack file")
-            }
+            Kind::DatabaseShared => Script("run databases on the same files"),
+            Kind::DatabaseAnonymous => Script("in a volume without a name"),
             Kind::VolumeShared => Run(REMEDIES, "volumes_at_risk_are_protected"),
             Kind::VolumeMissed => Run(REMEDIES, "job_is_moved_to_its_data"),
             Kind::BudgetMissing | Kind::BudgetIneffective => {
@@ -428,6 +431,7 @@ mod tests {
                     let text = function(&read(file), name).unwrap_or_default();
                     assert!(text.contains(check), "{name} does not expect {check}");
                 }
+                Script(words) => assert!(read(ADVICE).contains(words), "{kind:?}"),
                 NoCommand(reason) => assert!(!reason.is_empty()),
             }
         }

@@ -20,7 +20,7 @@ use crate::harness::members::{
     PROCESS_EXECUTOR, leader_of, start_joiner, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, recipe, wait_for};
+use crate::harness::{DAY_SECS, TIMEOUT, assert_contains, output_text, recipe, wait_for};
 use crate::recovery::mistakes::set_join_flags;
 
 const HOUR_SECS: i64 = 3600;
@@ -297,6 +297,15 @@ fn forgotten_backup_settings_are_copied() {
     let first_dir = format!("--backup-dir={path}/first");
     let first = start(&[&first_dir, settings[0], settings[1]]);
     let mut second = prepare_joiner(&first);
+    second.start_and_wait_ready();
+    wait_for("the missing schedule is noted", TIMEOUT, || {
+        let notes = ctl(&first, "doctor");
+        let is_noted = notes.contains("NOTE backup_off") && notes.contains("copy the backup");
+        is_noted.then_some(()).ok_or(notes)
+    });
+
+    // A schedule alone is not enough.
+    second.stop();
     second.flags.push(format!("--backup-dir={path}/second"));
     second.start_and_wait_ready();
     let findings = wait_findings(&first, EXIT_WARNING, &["backup_uneven"]);
@@ -306,6 +315,8 @@ fn forgotten_backup_settings_are_copied() {
     second.flags.extend(settings.map(str::to_owned));
     second.start_and_wait_ready();
     wait_no_findings(&first);
+    let notes = ctl(&first, "doctor");
+    assert!(!notes.contains("backup_off"), "{notes}");
 }
 
 #[test]
@@ -416,6 +427,44 @@ fn expiring_root_is_replaced() {
 
 mod slow {
     use super::*;
+    use crate::security::purge::{VALUE, assert_erased, back_up, interrupt_purge, leak_secret};
+
+    #[test]
+    #[ignore = "slow: make test-slow"]
+    fn pending_erasure_ends_with_its_causes() {
+        let node = start(&[]);
+        ctl(&node, "cluster update --dispatcher-heartbeat 1s");
+        let worker = start_joiner(&node, "worker", &["--executor=sim", "--hostname=lost"]);
+        ctl(
+            &node,
+            &format!(
+                "service create --name web --env PASSWORD={VALUE} --update-monitor 0s \
+                 --mount source=data,target=/d web:1"
+            ),
+        );
+        leak_secret(&node, "key", VALUE);
+
+        // A task with a volume is kept until its node stops it, and no erasure works without the key file.
+        drop(worker);
+        ctl(&node, "service rm web");
+        let key_file = node.state_dir().join("certificates/swarm-node.key");
+        let aside = node.dir.path().join("aside.key");
+        std::fs::rename(&key_file, &aside).unwrap();
+        interrupt_purge(&node, "web");
+        interrupt_purge(&node, "secret/key");
+
+        wait_for("both causes are reported", 3 * TIMEOUT, || {
+            let text = output_text(&node.ctl_output(&["doctor"]));
+            let expected = ["manager_unhealthy", "has not erased", "have not stopped"];
+            let has_all = expected.iter().all(|words| text.contains(words));
+            has_all.then_some(()).ok_or(text)
+        });
+
+        std::fs::rename(&aside, &key_file).unwrap();
+        ctl(&node, "node rm lost");
+        wait_no_findings(&node);
+        assert_erased(&back_up(&node));
+    }
 
     #[test]
     #[ignore = "slow: make test-slow"]

@@ -10,7 +10,7 @@ use std::process::{Command, Output};
 
 use crate::harness::members::read_files;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, assert_contains, output_text, stdout, wait_for};
+use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, stdout, wait_for};
 use crate::recovery::mistakes::{
     FORCE, back_up, create_large_config, set_flags, swarm_db, wait_config,
 };
@@ -100,6 +100,20 @@ fn with_passphrase(subcommand: &str, paths: &[&Path]) -> Output {
         .env("SWARM_BACKUP_PASSPHRASE", PASSPHRASE)
         .output()
         .unwrap()
+}
+
+/// Is [`with_passphrase`], but a salvage runs the command that it advises, which asks for the passphrase.
+fn typing_passphrase(subcommand: &str, paths: &[&Path]) -> Output {
+    if subcommand != "salvage" {
+        return with_passphrase(subcommand, paths);
+    }
+    let refusal = failure_stderr(&swarm_db(subcommand, paths));
+    let advised = refusal.split('`').nth(1).unwrap();
+
+    let programs = Path::new(env!("CARGO_BIN_EXE_swarm-db")).parent().unwrap();
+    let script = format!("PATH=$0:$PATH; exec <<<'{PASSPHRASE}'; {advised}");
+    let mut shell = Command::new("bash");
+    shell.args(["-c", &script]).arg(programs).output().unwrap()
 }
 
 /// Salvages a backup, restores the result to `target`, and returns the report of the salvage.
@@ -319,7 +333,7 @@ fn bad_bit_in_an_encrypted_backup_costs_only_the_object_that_it_hits() {
     Damage::Flip.apply(&table);
     fs::remove_file(backup.join("certificates/swarm-node.crt")).unwrap();
 
-    let report = salvage_and_restore(with_passphrase, backup, &node.state_dir()).unwrap();
+    let report = salvage_and_restore(typing_passphrase, backup, &node.state_dir()).unwrap();
     assert_contains(&report, &format!("{} is damaged", table.display()));
     assert_contains(&report, "Lost: 1 of 2 config objects");
     assert_contains(&report, ": large\n");

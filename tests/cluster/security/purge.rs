@@ -53,14 +53,14 @@ pub fn wait_erased(node: &Swarmd) {
     });
 }
 
-fn back_up(node: &Swarmd) -> PathBuf {
+pub fn back_up(node: &Swarmd) -> PathBuf {
     let dir = node.dir.path().join("backups");
     let info = node.ctl_json(&["backup", "create", "--dir", dir.to_str().unwrap()]);
     info["path"].as_str().unwrap().into()
 }
 
 #[track_caller]
-fn assert_erased(dir: &Path) {
+pub fn assert_erased(dir: &Path) {
     assert_eq!(files_yielding(dir, VALUE, &[]), [] as [PathBuf; 0]);
 }
 

@@ -258,6 +258,22 @@ fn cut_link_leaves_a_remedy_that_works_once_it_is_back() {
 mod slow {
     use super::*;
 
+    const DOCTOR: &str = "swarmctl doctor --quiet || true";
+
+    /// Returns the first two remedies of the finding that has these words.
+    fn wait_remedies(site: &Site, words: &str) -> Vec<String> {
+        wait_for("doctor names the move", 2 * TIMEOUT, || {
+            let findings = site.sh(DOCTOR);
+            // A node that is still down gets other remedies.
+            let finding = findings
+                .split_once(words)
+                .filter(|_| !findings.contains("node_down"));
+            let (_, finding) = finding.ok_or(findings.clone())?;
+            let commands = commands_in(finding).into_iter().take(2);
+            Ok(commands.map(str::to_owned).collect())
+        })
+    }
+
     #[test]
     #[ignore = "slow: make test-slow"]
     fn doctor_names_a_move_that_was_left() {
@@ -266,23 +282,25 @@ mod slow {
         }
         let site = Site::start(1);
         site.start_app("");
+        let [to_host1, to_host2] = [1, 2].map(|it| format!("swarmctl service move app.1 host{it}"));
+
         site.kill_at("piece:50", "host2");
-
-        let doctor = "swarmctl doctor --quiet || true";
-        let findings = wait_for("doctor names the move", 2 * TIMEOUT, || {
-            Some(site.sh(doctor))
-                .filter(|it| it.contains("was interrupted"))
-                .ok_or(String::new())
-        });
-        let (_, finding) = findings.split_once("was interrupted").unwrap();
-        let remedies = [
-            "swarmctl service move app.1 host2",
-            "swarmctl service move app.1 host1",
-        ];
-        assert_eq!(commands_in(finding)[..2], remedies);
-
+        let remedies = wait_remedies(&site, "was interrupted");
+        assert_eq!(remedies, [to_host2.as_str(), to_host1.as_str()]);
         site.sh(&format!("echo y | {}", remedies[0]));
         site.assert_app_is_whole_on("host2");
-        assert!(!site.sh(doctor).contains("volume_unavailable"));
+        assert!(!site.sh(DOCTOR).contains("volume_unavailable"));
+
+        // The way back is cancelled by a cut link, so its partial copy stays.
+        let held = site.hold("piece", "host1");
+        site.on("host1").host.unplug();
+        held.release().unwrap_err();
+        site.on("host1").host.plug_in();
+        let remedies = wait_remedies(&site, "was cancelled");
+        assert_eq!(remedies, [to_host2, to_host1]);
+        site.sh(&format!("echo y | {}", remedies[0]));
+        site.assert_app_is_whole_on("host2");
+        site.assert_nothing_is_left();
+        assert!(!site.sh(DOCTOR).contains("volume_unavailable"));
     }
 }
