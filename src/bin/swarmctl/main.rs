@@ -74,6 +74,14 @@ const REDIRECTS: &[Redirect] = &[
          `swarmctl history restore --help`",
     ),
     (
+        &["backup rm", "backup remove", "backup delete"],
+        "delete the backup's directory with `rm -r`; `swarmctl backup ls` shows where it is",
+    ),
+    (
+        &["move", "volume move"],
+        "a volume moves with its service; see `swarmctl service move --help`",
+    ),
+    (
         &["deploy", "stack deploy", "stack up"],
         "run `docker stack deploy -c FILE STACK`; `swarmctl plan stack deploy -c FILE STACK` shows \
          what that would do",

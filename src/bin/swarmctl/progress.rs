@@ -58,8 +58,10 @@ impl Progress {
     }
 
     pub fn finish(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish();
+        match &self.bar {
+            Some(bar) if bar.length() == Some(0) => bar.finish_and_clear(),
+            Some(bar) => bar.finish(),
+            None => {}
         }
     }
 }

@@ -128,7 +128,7 @@ In another terminal, add this machine's Docker Engine as a worker. It must be
 in no swarm, and be neither Docker Desktop nor rootless Docker:
   docker swarm join --token {worker_token} {remote}
 
-Preview and deploy a stack file. First remove any `node.role == manager` from it:
+Preview and deploy a stack file, without any `node.role == manager` in it:
   {swarmctl} plan stack deploy -c stack.yml app
   {docker} stack deploy -c stack.yml app
   {docker} stack ps app

@@ -33,7 +33,10 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A backup whose command has not succeeded.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CommandError {
-    #[error("{path} was written, but --backup-command failed: {reason}")]
+    #[error(
+        "{path} was written, but --backup-command failed: {reason}; `journalctl -u swarmd` has \
+         its output"
+    )]
     Failed { path: PathBuf, reason: String },
     #[error(
         "{0} was written, but --backup-command is still running for an earlier backup; \
@@ -282,7 +285,7 @@ mod tests {
             );
             for (ticket, limit) in [(first, "10 minutes"), (third, "30 minutes")] {
                 let error = ticket.wait().await.unwrap_err().to_string();
-                assert!(error.ends_with(limit), "{error}");
+                assert!(error.contains(limit), "{error}");
                 assert_eq!(runner.error().unwrap().0, error);
             }
         };
