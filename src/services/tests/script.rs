@@ -285,12 +285,13 @@ impl World {
                 .runtime
                 .block_on(Control::list_tasks(&control, request))?;
             for task in response.into_inner().tasks {
-                let mut line = format!("{} {}", self.name(&task), format_states(&task));
-                if task.status().state() == TaskState::Pending && !task.node_id.is_empty() {
-                    let age = time::elapsed(task.status().timestamp.unwrap(), self.now().wall);
-                    line += &format!(" for {}s", age.as_secs());
+                // A task that waits on its node has been pending since that went down.
+                if task.status().state() == TaskState::Pending
+                    && let Some(node) = self.get::<Node>(&task.node_id)
+                {
+                    assert_eq!(task.status().timestamp, node.meta().updated_at);
                 }
-                lines.push(line);
+                lines.push(format!("{} {}", self.name(&task), format_states(&task)));
             }
         }
         lines.sort();
