@@ -86,24 +86,35 @@ fn ssh_asks_once_per_host_and_nothing_overwrites_its_question() {
     let site = Site::start(1);
     site.start_app("");
 
-    // This ssh asks as the real one does for a password, and the answer takes a moment. It lets the
-    // scripts through, since a move without a shell takes a minute longer.
+    // This ssh asks whenever it may, and the answer takes a moment. With PASSWORD, it needs that answer.
     let ssh = r#"#!/bin/sh
         case $* in
-        *BatchMode=yes*dial-stdio) exit 255 ;;
-        *BatchMode=yes*) ;;
-        *) printf 'Password? ' >/dev/tty; sleep 0.5; echo typed >/dev/tty ;;
+        *BatchMode=yes*) [ -z "$PASSWORD" ] || { echo 'Permission denied (password).' >&2; exit 255; } ;;
+        *) printf 'Continue? ' >/dev/tty; sleep 0.5; echo typed >/dev/tty ;;
         esac
         exec /usr/bin/ssh "$@""#;
     std::fs::write(site.shared("ssh"), ssh).unwrap();
     let shared = site.shared.path().display();
-    let screen = site.sh(&format!(
-        "chmod +x {shared}/ssh
-         PATH={shared}:$PATH TERM=xterm script -qec 'stty cols 80; swarmctl service move -y app host2' /dev/null"
-    ));
+    site.sh(&format!("chmod +x {shared}/ssh"));
+    let move_at_terminal = |password: &str| {
+        site.sh(&format!(
+            "PASSWORD={password} PATH={shared}:$PATH TERM=xterm \
+             script -qc 'stty cols 80; swarmctl service move -y app host2' /dev/null"
+        ))
+    };
 
+    // A login that asks each time is refused before the replica stops.
+    let tasks = site.sh("docker service ps -q app");
+    let screen = move_at_terminal("needed");
+    for part in ["denied", "ssh-copy-id"] {
+        assert_contains(&screen, part);
+    }
+    assert_eq!(site.sh("docker service ps -q app"), tasks);
+    site.assert_app_is_whole_on("host1");
+
+    let screen = move_at_terminal("");
     assert_contains(&screen, "Checking both nodes");
-    for text in ["Password?", "Password? typed"] {
+    for text in ["Continue?", "Continue? typed"] {
         assert_eq!(screen.matches(text).count(), 2, "{screen:?}");
     }
     site.assert_app_is_whole_on("host2");

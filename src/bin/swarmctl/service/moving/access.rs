@@ -26,7 +26,7 @@ pub enum Access {
     Docker(String),
 }
 
-/// Whether ssh may ask the operator for a password, or about a host key. A later login than the first may
+/// Whether ssh may ask the operator a question, as about a host key. A later login than the first may
 /// not: a progress bar would hide the question, while the replicas are stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Login {
@@ -86,7 +86,7 @@ impl Access {
     }
 
     /// Runs a script on the host, and returns its output. Returns `None` if that is not possible, as with
-    /// an ssh key that may only reach the Engine, or a login that needs a password.
+    /// an ssh key that may only reach the Engine.
     pub async fn run(&self, script: &str) -> Option<String> {
         // The script goes to standard input, so that the user's login shell never parses it.
         let mut command = match self {

@@ -88,6 +88,17 @@ impl Engine {
             engine.access,
             engine.hostname
         );
+
+        // A move logs in again while its replicas are stopped, and to clean up after a failure.
+        if matches!(engine.access, Access::Ssh(_)) {
+            engine.disconnect();
+            engine.get("/_ping").await.map_err(|error| {
+                anyhow!(
+                    "{error}; a move needs a login that asks no question; run `ssh-copy-id` for that \
+                     host, or `ssh-add` if your key has a passphrase"
+                )
+            })?;
+        }
         Ok(engine)
     }
 
