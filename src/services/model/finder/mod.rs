@@ -405,9 +405,15 @@ impl<'a> Waits<'a> {
             && taken.contains(node_id)
             && let Some(home) = leaves.first()
         {
-            let remedy = diagnosis::remove_constraints(volumes.homes(), service, home);
+            let homes = volumes.homes();
+            let remedies = match Outage::of(homes, home) {
+                Some(outage) if diagnosis::unmet_constraints(homes, service, home).is_empty() => {
+                    outage.remedies.clone()
+                }
+                _ => vec![diagnosis::remove_constraints(homes, service, home)],
+            };
             let holders = Vec::new();
-            return Ok((Cause::Node { holders }, vec![remedy]));
+            return Ok((Cause::Node { holders }, remedies));
         }
 
         // A start-first replacement may be waiting for another service's update to free capacity.
