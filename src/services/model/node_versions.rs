@@ -1,4 +1,4 @@
-//! The versions of a node that differ only in its status and its addresses.
+//! The versions of a node that differ only in its status, its description and its addresses.
 //!
 //! A new leader marks every node as unknown, and then as ready. That must not fail the update of a
 //! client that has read the node just before. The leader remembers those writes only in memory, so a
@@ -29,7 +29,8 @@ impl Series {
     }
 }
 
-/// Stores a node whose spec is unchanged.
+/// Stores a node whose spec is unchanged. The transaction must not change that spec either, since all its
+/// writes have the same metadata.
 pub(crate) fn update_keeping_spec(tx: &mut Tx, node: Node) -> Result<(), StoreError> {
     let series = tx.memory::<Series>();
     let first = series.first_version(&node);
