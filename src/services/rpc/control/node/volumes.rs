@@ -173,8 +173,8 @@ pub(super) async fn transfer(
     })
 }
 
-/// Fails if a home would pass to the copy that a move has left behind. That copy is not empty, so neither
-/// a look at the host nor its operator would see that it is outdated.
+/// Fails if a home would pass to a node that has an older copy, whatever has left it there. That copy is not
+/// empty, so neither a look at the host nor its operator would see that it is outdated.
 async fn refuse_outdated_copies(
     control: &ControlService,
     request: TransferVolumesRequest,
@@ -182,7 +182,6 @@ async fn refuse_outdated_copies(
     let (from, to) = (request.from_node_id.clone(), request.to_node_id.clone());
     let is_outdated = move |volume: &LocalVolume, copy: &DataCopy| {
         copy.node_id == to
-            && copy.role == Role::LeftByMove
             && home_of(&stored::copies_of(volume, &copy.service))
                 .is_some_and(|home| home.node_id == from)
     };
@@ -194,7 +193,7 @@ async fn refuse_outdated_copies(
     let names = Vec::from_iter(BTreeSet::from_iter(outdated.into_iter().map(|it| it.0)));
     let words = Vec::from_iter(names.iter().map(|name| shell_word(name))).join(" ");
     Err(ControlError::precondition(format!(
-        "cannot replace the node: a move has left an outdated copy of {} on the new one; if you have \
+        "cannot replace the node: the new one has an outdated copy of {}; if you have \
          since copied the current data there, run `swarmctl volume release --node {} {words}` and \
          try again; to go on with the outdated copy, run `swarmctl volume release --node {} {words}`",
         describe_volumes(&names),
