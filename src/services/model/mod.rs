@@ -18,7 +18,6 @@ pub mod history;
 pub(crate) mod masking;
 pub(crate) mod moves;
 pub(crate) mod node_limits;
-pub(crate) mod node_versions;
 pub(crate) mod progress;
 pub mod registries;
 pub(crate) mod release;

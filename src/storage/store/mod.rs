@@ -14,6 +14,7 @@ mod cache;
 pub(super) mod catch_up;
 pub(super) mod history;
 pub(super) mod load;
+mod node_versions;
 mod overlay;
 mod pipeline;
 pub mod proposal;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use prost::bytes::Bytes;
 use prost_types::Timestamp;
 
+use super::node_versions::NodeVersions;
 use super::overlay::{Overlay, TxChange};
 use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
@@ -19,7 +20,7 @@ use super::shortage::Shortage;
 use super::source::Source;
 use super::view::ReadTx;
 use crate::api::naming::lower;
-use crate::api::types::{Resource, Version};
+use crate::api::types::{Node, Resource, Version};
 use crate::storage::records::{Query, Record, RecordTable, encoding};
 use crate::storage::tables::counts::TaskCounts;
 use crate::storage::tables::intern::intern;
@@ -164,10 +165,10 @@ impl Tx {
         }
     }
 
-    /// Returns the store's one value of this type. It is neither stored nor replicated, and outlasts a
-    /// transaction that fails.
-    pub(crate) fn memory<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        self.state.slots.get()
+    /// Returns true if a client that has read `version` of the stored `node` has seen its current spec.
+    pub(crate) fn has_same_spec(&self, node: &Node, version: u64) -> bool {
+        let first = self.state.slots.get::<NodeVersions>().first_with_spec(node);
+        (first..=node.version()).contains(&version)
     }
 
     /// Returns the version and time that written objects get, or zeros if the store sets none.
@@ -451,6 +452,10 @@ impl Tx {
         intern(&mut object, payload.len());
         let bytes = proposal::change_bytes(object.table(), payload.len());
         let change = TxChange::new(action, object, payload, old)?;
+        if let Some(node) = change.change.get::<Node>() {
+            let versions = self.state.slots.get::<NodeVersions>();
+            versions.observe(node, &change.change);
+        }
 
         // The overlay lets later reads in this transaction see the change.
         self.own_overlay.apply(&change, OWN_SEQUENCE);

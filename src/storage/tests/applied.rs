@@ -11,7 +11,9 @@ use crate::api::types::*;
 use crate::storage::db::ColumnFamily;
 use crate::storage::tables::{keys, rows};
 use crate::storage::testutil::TestStore;
-use crate::storage::{By, Interest, Payload, ProposeError, StoreError, Table};
+use crate::storage::{
+    By, CommittedEntry, Interest, Payload, ProposeError, StoreError, StoreObject as _, Table,
+};
 
 #[tokio::test]
 async fn transaction_without_writes_succeeds_on_a_follower() {
@@ -264,4 +266,44 @@ async fn proposals_are_checked_more_strictly_than_committed_entries() {
     ];
     store.apply(entries).unwrap();
     assert_eq!(store.discarded_indexes().unwrap(), [13]);
+}
+
+#[tokio::test]
+async fn next_leader_knows_which_versions_of_a_node_have_its_spec() {
+    let leader = TestStore::new();
+    let mut stored = create(&leader, node("n", "host")).await;
+    let mut versions = vec![stored.version()];
+    let edits: [fn(&mut Node); 4] = [
+        |node| node.status.get_or_insert_default().message = "first".into(),
+        |node| node.spec.get_or_insert_default().availability = 2,
+        |node| node.status.get_or_insert_default().message = "second".into(),
+        |node| node.certificate.get_or_insert_default().cn = "renewed".into(),
+    ];
+    for edit in edits {
+        let mut node = Node::clone(&stored);
+        edit(&mut node);
+        let updated = leader.update::<_, StoreError>(|tx| tx.update(node));
+        stored = updated.await.unwrap();
+        versions.push(stored.version());
+    }
+
+    let follower = TestStore::new();
+    follower.lose_leadership();
+    let history = leader.proposer().history().into_iter();
+    let entries = history.map(|(index, data)| CommittedEntry {
+        index,
+        term: 2,
+        payload: Payload::Request(data.into()),
+    });
+    follower.proposer().commit(entries.collect());
+
+    for store in [leader, follower] {
+        let known = store.update::<_, StoreError>(|tx| {
+            let node = tx.get::<Node>("n")?.unwrap();
+            Ok(Vec::from_iter(
+                versions.iter().map(|it| tx.has_same_spec(&node, *it)),
+            ))
+        });
+        assert_eq!(known.await.unwrap(), [false, false, true, true, true]);
+    }
 }

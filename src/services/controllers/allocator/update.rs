@@ -13,7 +13,6 @@ use crate::api::types::{
     Service, Shared, Task, TaskStatus,
 };
 use crate::services::model::facts::{AllocationFailure, Succession, TaskFacts};
-use crate::services::model::node_versions;
 use crate::services::model::rollout::fallback;
 use crate::services::model::slot::{self, Input, Request};
 use crate::services::model::tasks::lifecycle;
@@ -232,7 +231,7 @@ impl Update {
                 node.attachments
                     .extend(add.iter().map(Attachment::to_proto));
                 trim_attachments(&mut node);
-                node_versions::update_keeping_spec(tx, node)?;
+                tx.update(node)?;
             }
 
             Update::Service {

@@ -21,7 +21,6 @@ use crate::api::types::{Node, NodeDescription, NodeStatus, Task, TaskState, Task
 use crate::api::{task, time};
 use crate::services::model::csi::state::confirm_unpublished;
 use crate::services::model::facts::{Interruption, TaskFacts};
-use crate::services::model::node_versions;
 use crate::services::model::restore::Inventory;
 use crate::services::model::tasks::lifecycle::with_status;
 use crate::services::model::tasks::preparation;
@@ -150,24 +149,12 @@ impl Write {
     ) -> Result<Outcome, StoreError> {
         match self {
             Write::Node(id, update) => {
-                let Some(node) = tx.get::<Node>(id)? else {
-                    return Ok(Outcome::NotFound);
-                };
                 let duplicate = context.registry.lock().duplicate(id);
-                if let Some(changed) = updated_node(&node, update, duplicate) {
-                    node_versions::update_keeping_spec(tx, changed)?;
-                }
-                Ok(Outcome::Done)
+                update_if_changed(tx, id, |node| updated_node(node, update, duplicate))
             }
             Write::Task(report) => store_report(tx, report, context),
             Write::Orphan(node_id, task_id) if context.registry.lock().is_down(node_id) => {
-                let Some(task) = tx.get::<Task>(task_id)? else {
-                    return Ok(Outcome::NotFound);
-                };
-                if let Some(changed) = orphaned_task(&task, node_id) {
-                    tx.update(changed)?;
-                }
-                Ok(Outcome::Done)
+                update_if_changed(tx, task_id, |task| orphaned_task(task, node_id))
             }
             Write::Orphan(..) => Ok(Outcome::Done),
             Write::Inventory(node_id, inventory) => {
@@ -198,6 +185,20 @@ fn store_report(
     }
     before_report(tx, &task, changed.status())?;
     tx.update(changed)?;
+    Ok(Outcome::Done)
+}
+
+fn update_if_changed<T: crate::storage::StoreObject>(
+    tx: &mut Tx,
+    id: &str,
+    change: impl FnOnce(&T) -> Option<T>,
+) -> Result<Outcome, StoreError> {
+    let Some(object) = tx.get::<T>(id)? else {
+        return Ok(Outcome::NotFound);
+    };
+    if let Some(changed) = change(&object) {
+        tx.update(changed)?;
+    }
     Ok(Outcome::Done)
 }
 

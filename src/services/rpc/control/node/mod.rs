@@ -39,9 +39,9 @@ use crate::raft::MemberView;
 use crate::services::controllers::network_keys;
 use crate::services::controllers::orphans::{self, OrphanOutcome};
 use crate::services::members;
+use crate::services::model::drain;
 use crate::services::model::node_limits::truncate_description;
 use crate::services::model::tasks::draining;
-use crate::services::model::{drain, node_versions};
 use crate::storage::{By, ReadTx, Source as _, Tx};
 use removed::Removal;
 
@@ -287,9 +287,10 @@ impl NodeSpecUpdate {
 
         // Store the spec. A mere drain or demotion is accepted even from a client that has read
         // an older version of the node.
-        if !only_drains_or_demotes(&current, &requested) {
-            let version = node_versions::expected(tx, &node, self.version);
-            set_version(&mut node, version);
+        if !only_drains_or_demotes(&current, &requested)
+            && !tx.has_same_spec(&node, self.version.index)
+        {
+            set_version(&mut node, self.version);
         }
         node.spec = Some(spec);
         trim_attachments(&mut node);

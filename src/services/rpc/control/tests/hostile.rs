@@ -10,7 +10,7 @@ use super::networks::from_node;
 use super::*;
 use crate::api::LISTED_REVOCATIONS_MAX;
 use crate::api::types::resource_allocator_server::ResourceAllocator;
-use crate::api::{ids, pair, time};
+use crate::api::{pair, time};
 use crate::services::model::node_limits::tests::{huge_description, huge_status, list_shapes};
 use crate::services::model::node_limits::{truncate_description, truncate_status};
 use crate::services::rpc::dispatcher::{NodeUpdate, Write};
@@ -49,11 +49,10 @@ async fn read(env: &Fixture, id: &str) -> Node {
 }
 
 /// Reads a node as a client does, and then raises its version by a write that is no status report.
-async fn read_before_rename(env: &Fixture, id: &str) -> Node {
+async fn read_outdated(env: &Fixture, id: &str) -> Node {
     let read = read(env, id).await;
-    let mut renamed = Node::clone(&env.get::<Node>(id).unwrap());
-    renamed.description.get_or_insert_default().hostname = ids::new_id();
-    env.store.update(|tx| tx.update(renamed)).await.unwrap();
+    let same = Node::clone(&env.get::<Node>(id).unwrap());
+    env.store.update(|tx| tx.update(same)).await.unwrap();
     read
 }
 
@@ -156,18 +155,18 @@ async fn node_cannot_make_its_drain_or_demotion_conflict() {
     let demote = |spec: &mut NodeSpec| spec.set_desired_role(Worker);
     let conflict = "Unknown: update out of sequence";
 
-    let active = read_before_rename(&env, "e2").await;
+    let active = read_outdated(&env, "e2").await;
     assert_eq!(update(&env, &active, drain).await, "OK");
     // This one would undo the drain.
     assert_eq!(update(&env, &active, demote).await, conflict);
-    let drained = read_before_rename(&env, "e2").await;
+    let drained = read_outdated(&env, "e2").await;
     assert_eq!(update(&env, &drained, demote).await, "OK");
     assert_eq!(env.get::<Node>("m2").unwrap().spec().desired_role(), Worker);
     // This one would undo the demotion.
     assert_eq!(update(&env, &drained, drain).await, conflict);
 
     // All other updates need the current version.
-    let demoted = read_before_rename(&env, "e2").await;
+    let demoted = read_outdated(&env, "e2").await;
     assert_eq!(demoted.spec().availability(), Drain);
     let edits: [fn(&mut NodeSpec); 3] = [
         |spec| spec.set_availability(Active),
