@@ -22,9 +22,10 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::ClusterArgs;
 use crate::disk::DiskSpeed;
 use crate::requests::{LARGE_CONFIG_BYTES, random_bytes};
+use crate::testbed::Testbed;
 use meter::{Cost, Disturbance, Meter, wait_idle};
 use report::{Report, Summary};
-use swarm_manager::api::types::ListTasksRequest;
+use swarm_manager::api::types::{ListServicesRequest, ListTasksRequest, Task, list_tasks_request};
 use swarm_manager::cli::output::{Format, Row, table};
 use system::{Client, Program, Servers, System};
 
@@ -174,9 +175,7 @@ impl Bench {
                 testbed.add_nodes(NODES.min(count)).await?;
                 testbed.start_large_services(count).await?;
                 if tasks.is_empty() {
-                    let request = ListTasksRequest::default();
-                    let response = testbed.control.list_tasks(request).await?;
-                    tasks = response.into_inner().tasks;
+                    tasks = list_tasks(testbed).await?;
                 }
             } else {
                 let values = tasks.iter().map(|task| task.encode_to_vec());
@@ -255,6 +254,23 @@ impl Bench {
         }
         Ok(())
     }
+}
+
+/// Lists the tasks service by service, since one reply could not hold a million.
+async fn list_tasks(testbed: &mut Testbed) -> Result<Vec<Task>> {
+    let request = ListServicesRequest::default();
+    let services = testbed.control.list_services(request).await?;
+
+    let mut tasks = Vec::new();
+    for service in services.into_inner().services {
+        let filters = Some(list_tasks_request::Filters {
+            service_ids: vec![service.id],
+            ..Default::default()
+        });
+        let response = testbed.control.list_tasks(ListTasksRequest { filters });
+        tasks.extend(response.await?.into_inner().tasks);
+    }
+    Ok(tasks)
 }
 
 async fn write_concurrently(client: &Client, values: impl Iterator<Item = Vec<u8>>) -> Result<()> {
