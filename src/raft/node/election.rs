@@ -291,6 +291,17 @@ pub(super) fn is_resignation(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgRequestPreVote && message.index == 0
 }
 
+/// Returns the term that a message shows to begin with a leadership transfer.
+pub(super) fn transferred_term(message: &Message) -> Option<u64> {
+    match message.get_msg_type() {
+        MessageType::MsgTimeoutNow => message.term.checked_add(1),
+        MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
+            Some(message.term)
+        }
+        _ => None,
+    }
+}
+
 /// Draws the conclusions from a peer's pre-vote that raft-rs does not.
 pub(super) fn observe_campaign<S: Storage>(raft: &mut Raft<S>, message: &Message) {
     let term = raft.term;

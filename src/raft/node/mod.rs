@@ -133,6 +133,8 @@ pub(super) struct Node<L: LogStore> {
     corruption_check: CorruptionCheck,
     /// The term and time of the last leader transfer for a disk fault or starvation.
     last_fault_transfer: Option<(u64, Instant)>,
+    /// The last term that is known to have begun with a leadership transfer.
+    transferred_term: Option<u64>,
     watchdog: ApplyWatchdog,
     starvation: StarvationDetector,
     slow_disk_log: LogRateLimiter,
@@ -199,6 +201,7 @@ impl<L: LogStore> Node<L> {
             recent: Recent::new(now),
             corruption_check: config.corruption.clone(),
             last_fault_transfer: None,
+            transferred_term: None,
             pending: None,
             synced_commit: log.log().hard_state().commit,
             drain_deadline: None,
@@ -686,6 +689,7 @@ impl<L: LogStore> Node<L> {
         }
 
         election::observe_campaign(&mut self.raw.raft, &message);
+        self.transferred_term = election::transferred_term(&message).or(self.transferred_term);
 
         // Raft assumes that disks keep synced writes. These filters protect the acknowledged writes
         // if a disk was rolled back.
@@ -1209,7 +1213,9 @@ impl<L: LogStore> Node<L> {
             && self.leader_state.record_term_has_leader(term)
         {
             tracing::info!(term, leader = format!("{leader:x}"), "raft leader elected");
-            self.recent.record_election();
+            if !self.is_orderly_transfer(term) {
+                self.recent.record_election();
+            }
             if let Some(counter) = &*LEADER_CHANGES {
                 counter.inc();
             }
@@ -1222,6 +1228,15 @@ impl<L: LogStore> Node<L> {
 
         self.shared.set_known_leader(self.leader());
         Ok(())
+    }
+
+    /// Returns whether `term` began with a transfer such as a restart or a demotion causes. Only the
+    /// former leader knows if a fault was the cause.
+    fn is_orderly_transfer(&self, term: u64) -> bool {
+        self.transferred_term == Some(term)
+            && self
+                .last_fault_transfer
+                .is_none_or(|(faulty_term, _)| faulty_term + 1 != term)
     }
 
     /// Fails the transactions in flight, then accepts proposals again in the same raft term.

@@ -831,6 +831,32 @@ fn leader_with_a_corrupt_store_transfers_leadership() {
     }
 }
 
+/// Doctor warns of frequent elections, which planned restarts must not cause.
+#[test]
+fn transfer_counts_as_an_election_only_on_a_faulty_leader() {
+    let (election, transfer): (&[u8], &[u8]) = (b"", raft::CAMPAIGN_TRANSFER);
+    for (context, corruption, count) in [
+        (transfer, None, 0),
+        (election, None, 1),
+        (transfer, Some("bad block"), 1),
+    ] {
+        // This member has itself become the leader by a transfer.
+        let mut member = Member::leader_with(3, |config| {
+            config.corruption = Arc::new(move || corruption.map(String::from));
+        });
+        member.run(POLL);
+
+        member.deliver(Message {
+            context: context.into(),
+            ..message(MsgRequestVote, 2, TERM + 1)
+        });
+        member.deliver(message(MsgHeartbeat, 2, TERM + 1));
+        member.run(SECOND);
+        let elections = member.handle.status().recent_elections;
+        assert_eq!(elections, count, "{context:?}, {corruption:?}");
+    }
+}
+
 #[test]
 fn faulty_leader_that_is_elected_again_hands_over_only_to_a_healthy_voter() {
     for (fault, is_transferred) in [("", true), ("full", false)] {

@@ -11,8 +11,8 @@ use crate::services::monitor::kinds::Kind;
 
 /// Time without a leader that is tolerated: longer than an election takes, even on slow disks.
 const LEADERLESS_SECS_MAX: u64 = 30;
-/// Number of recent elections that is tolerated beyond one per manager, which a rolling restart can
-/// cause.
+/// Number of recent elections that is tolerated beyond one per manager, which resetting each host
+/// in turn can cause.
 const EXTRA_ELECTIONS_MAX: usize = 1;
 /// Time after which a demotion counts as deferred although enough managers are reachable. It
 /// normally takes less than a second.
