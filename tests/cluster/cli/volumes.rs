@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::harness::members::start_joiner;
+use crate::harness::members::{start_joiner, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, wait_for};
 
@@ -126,6 +126,34 @@ fn records_follow_a_replaced_node_and_outlive_a_removed_one() {
 
     // With no record left, the database can start on other nodes.
     check_return_to_older_copy(&manager, join);
+}
+
+#[test]
+fn doctors_replacement_of_a_dead_manager_works_as_printed() {
+    let managers = start_managers(2);
+    let manager = &managers[0];
+    ctl(manager, "cluster update --dispatcher-heartbeat 1s");
+    let mut old = start_joiner(manager, "manager", &["--executor=sim", "--hostname=old"]);
+    let create = "service create -d --name db --mount source=data,target=/d db:1";
+    ctl(manager, create);
+    wait_output(manager, "volume ls", "data db 1 old current");
+    let _new = start_joiner(manager, "worker", &["--executor=sim", "--hostname=new"]);
+    assert_contains(&report(manager, "node replace old new"), "is not down");
+
+    old.kill();
+    let remedy = wait_for("doctor offers a replacement", TIMEOUT, || {
+        let output = report(manager, "doctor");
+        let mut commands = output.split('`');
+        let remedy = commands.find_map(|it| it.strip_prefix("swarmctl node replace "));
+        remedy.map(str::to_owned).ok_or(output.clone())
+    });
+    let command = format!("node replace {}", remedy.replace("NODE", "new"));
+    assert_contains(&report(manager, &command), "promote another node");
+
+    wait_converged(&managers);
+    let running = "service ps db --filter desired-state=running --format {{.Node}}";
+    wait_output(manager, running, "new");
+    assert_eq!(ctl(manager, "node ls --quiet --filter name=old"), "");
 }
 
 /// Drains the node `old`, which runs `db` and `backup`, the reader of its volume.

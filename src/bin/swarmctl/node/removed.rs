@@ -23,6 +23,7 @@ use swarm_manager::api::findings::format_remedies;
 use swarm_manager::api::naming::{describe_volumes, node_display_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
+use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, eprint_text, print_line, print_rows, sanitize};
@@ -217,15 +218,17 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     }
     let old_node = wait_for_new_pair(context, old_node, &new_node).await?;
     let old_spec = old_node.spec.clone().unwrap_or_default();
-    if old_spec.desired_role() == NodeRole::Manager {
+    if old_node.status().state() == node_status::State::Ready {
+        bail!("node {} is not down and can't be removed", old_node.id);
+    }
+    // A pair whose Engine is down may still vote. Only a manager that is lost too is demoted below.
+    let is_manager = old_spec.desired_role() == NodeRole::Manager;
+    if is_manager && old_node.manager_status().reachability() != Reachability::Unreachable {
         bail!(
             "node {} is a manager; demote it first with `swarmctl node demote --wait {}`",
             node_display_name(&old_node),
             old_node.id
         );
-    }
-    if old_node.status().state() == node_status::State::Ready {
-        bail!("node {} is not down and can't be removed", old_node.id);
     }
 
     // Remove the old node last, so that an interrupted command can be repeated.
@@ -241,6 +244,12 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         .await?;
     }
 
+    if is_manager {
+        demote_for_removal(context, &old_node.id).await?;
+        note!(
+            "The old node was a manager. To have as many managers as before, promote another node."
+        );
+    }
     remove(context, &[old_node.id], /* force */ false).await?;
     require_data(context, &new_node.id).await
 }
