@@ -124,8 +124,12 @@ impl RestoreReport {
         let awaits_volume = self.awaited_volumes.iter().any(|volume| {
             nodes.contains_key(&volume.node_id) && all.iter().any(|it| it.writes(&volume.name))
         });
+        let awaits_node = nodes.keys().any(|id| {
+            let node = homes.nodes().get(id);
+            node.is_none_or(|node| task::is_down(node) || task::is_drained(node))
+        });
         StatefulStart {
-            awaits_volume,
+            awaits_volume: awaits_volume || awaits_node,
             service: name.clone(),
             image: service.spec().task().container().image.clone(),
             is_stopped: stack::is_stopped(service.spec()) || task::replicas(service) == 0,
