@@ -88,18 +88,22 @@ impl Engine {
             engine.access,
             engine.hostname
         );
+        Ok(engine)
+    }
 
-        // A move logs in again while its replicas are stopped, and to clean up after a failure.
-        if matches!(engine.access, Access::Ssh(_)) {
-            engine.disconnect();
-            engine.get("/_ping").await.map_err(|error| {
+    /// Fails unless a further login needs no answer. A move logs in again while its replicas are stopped,
+    /// and to clean up after a failure.
+    pub async fn require_silent_login(mut self) -> anyhow::Result<Engine> {
+        if matches!(self.access, Access::Ssh(_)) {
+            self.disconnect();
+            self.get("/_ping").await.map_err(|error| {
                 anyhow!(
                     "{error}; a move needs a login that asks no question; run `ssh-copy-id` for that \
                      host, or `ssh-add` if your key has a passphrase"
                 )
             })?;
         }
-        Ok(engine)
+        Ok(self)
     }
 
     pub async fn get(&mut self, uri: &str) -> anyhow::Result<Value> {

@@ -197,9 +197,13 @@ async fn prepare(
     plan: &ServiceMove,
 ) -> anyhow::Result<Transfer> {
     // A spinner would erase the questions of these logins.
+    let source = connect_source(context, args, plan).await?;
+    let source = source.require_silent_login().await?;
+    let target = connect_target(context, args, plan).await?;
+    let target = target.require_silent_login().await?;
     let mut transfer = Transfer {
-        source: connect_source(context, args, plan).await?,
-        target: connect_target(context, args, plan).await?,
+        source,
+        target,
         items: Vec::new(),
         can_sync: false,
     };
