@@ -406,14 +406,10 @@ impl<'a> Waits<'a> {
             && let Some(home) = leaves.first()
         {
             let homes = volumes.homes();
-            let remedies = match Outage::of(homes, home) {
-                Some(outage) if diagnosis::unmet_constraints(homes, service, home).is_empty() => {
-                    outage.remedies.clone()
-                }
-                _ => vec![diagnosis::remove_constraints(homes, service, home)],
-            };
+            let is_barred = !diagnosis::unmet_constraints(homes, service, home).is_empty();
+            let remedy = is_barred.then(|| diagnosis::remove_constraints(homes, service, home));
             let holders = Vec::new();
-            return Ok((Cause::Node { holders }, remedies));
+            return Ok((Cause::Node { holders }, Vec::from_iter(remedy)));
         }
 
         // A start-first replacement may be waiting for another service's update to free capacity.
