@@ -195,7 +195,8 @@ async fn refuse_outdated_copies(
     Err(ControlError::precondition(format!(
         "cannot replace the node: the new one has an outdated copy of {}; if you have \
          since copied the current data there, run `swarmctl volume release --node {} {words}` and \
-         try again; to go on with the outdated copy, run `swarmctl volume release --node {} {words}`",
+         try again; to go on with the newest copy that is left, on whichever node has it, run \
+         `swarmctl volume release --node {} {words}`",
         describe_volumes(&names),
         request.to_node_id,
         request.from_node_id
