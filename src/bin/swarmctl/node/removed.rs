@@ -244,13 +244,13 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         .await?;
     }
 
+    // The session of a lost pair's `swarmd` may outlast that of its Engine.
+    remove(context, &[old_node.id], /* force */ is_manager).await?;
     if is_manager {
-        demote_for_removal(context, &old_node.id).await?;
         note!(
             "The old node was a manager. To have as many managers as before, promote another node."
         );
     }
-    remove(context, &[old_node.id], /* force */ false).await?;
     require_data(context, &new_node.id).await
 }
 
