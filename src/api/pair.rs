@@ -110,6 +110,12 @@ pub fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
     swarmd_id(engine)
 }
 
+/// Returns whether a node is the Engine of a pair that is a manager. Only such a host looks at its
+/// volumes for the leader; the `swarmd` of a worker does not.
+pub fn is_host_of_manager(node: &Node) -> bool {
+    swarmd_id(node).is_some() && effective_role(node) == NodeRole::Manager as i32
+}
+
 /// Returns whether a node is down because its Engine now has another node ID.
 pub(crate) fn is_retired(node: &Node) -> bool {
     DownReason::of(node) == Some(DownReason::Retired)

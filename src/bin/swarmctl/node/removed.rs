@@ -259,7 +259,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
 async fn require_data(context: &mut Context, node_id: &str) -> anyhow::Result<()> {
     let node = &resolve::node(context, node_id).await?;
     let homes = crate::volume::homes_on(context, node_id).await?;
-    if homes.is_empty() || pair::swarmd_id(node).is_none() {
+    if homes.is_empty() || !pair::is_host_of_manager(node) {
         return Ok(());
     }
     let report = await_check(context, &Vec::from_iter(homes.into_values().flatten())).await?;
@@ -305,7 +305,7 @@ async fn transfer_volumes(context: &mut Context, from: &str, to: &Node) -> anyho
     let homes = crate::volume::homes_on(context, from).await?;
 
     // The managers cannot look at a worker, so there the operator's word counts.
-    if !homes.is_empty() && pair::swarmd_id(to).is_none() && std::io::stdin().is_terminal() {
+    if !homes.is_empty() && !pair::is_host_of_manager(to) && std::io::stdin().is_terminal() {
         let name = node_display_name(to);
         note!("Node {name} must have the data of each replica that you still need:");
         for ((service, slot), volumes) in &homes {

@@ -374,7 +374,7 @@ fn pass_on(
 
     let is_home = matches!(copy.role, Role::Home | Role::TentativeHome);
     if is_home
-        && pair::swarmd_id(node).is_some()
+        && pair::is_host_of_manager(node)
         && awaited::can_be_checked(&*tx, name)?
         && tx.get_record::<AwaitedVolume>((&node.id, name))?.is_none()
     {
