@@ -132,8 +132,8 @@ pub struct Status {
     /// The state directory, if its data is corrupt, diverged or rolled back. Every manager names it
     /// in the remedy.
     pub damaged_dir: Option<String>,
-    /// The number of new leaders that this member has seen in the last minutes, apart from orderly
-    /// transfers.
+    /// The number of new leaders that this member has seen in the last minutes, apart from those
+    /// that another leader has handed over to.
     pub recent_elections: u32,
     /// The slowest write and fsync of the log in that time.
     pub slowest_recent_write: Duration,

@@ -135,6 +135,8 @@ pub(super) struct Node<L: LogStore> {
     last_fault_transfer: Option<(u64, Instant)>,
     /// The last term that is known to have begun with a leadership transfer.
     transferred_term: Option<u64>,
+    /// The last term in which this member led.
+    led_term: Option<u64>,
     watchdog: ApplyWatchdog,
     starvation: StarvationDetector,
     slow_disk_log: LogRateLimiter,
@@ -202,6 +204,7 @@ impl<L: LogStore> Node<L> {
             corruption_check: config.corruption.clone(),
             last_fault_transfer: None,
             transferred_term: None,
+            led_term: None,
             pending: None,
             synced_commit: log.log().hard_state().commit,
             drain_deadline: None,
@@ -1197,6 +1200,7 @@ impl<L: LogStore> Node<L> {
         let term = self.raw.raft.term;
         let last_index = self.raw.raft.raft_log.last_index();
         let leader_term = self.is_leader().then_some(term);
+        self.led_term = leader_term.or(self.led_term);
         if let Some(effect) = self.leader_state.observe(leader_term, last_index) {
             // If the transfer began with the whole log committed, the applier completes those
             // entries first, and no proposal that then waits is in the log. `NotLeader` tells the
@@ -1213,7 +1217,7 @@ impl<L: LogStore> Node<L> {
             && self.leader_state.record_term_has_leader(term)
         {
             tracing::info!(term, leader = format!("{leader:x}"), "raft leader elected");
-            if !self.is_orderly_transfer(term) {
+            if self.counts_as_election(term) {
                 self.recent.record_election();
             }
             if let Some(counter) = &*LEADER_CHANGES {
@@ -1230,13 +1234,10 @@ impl<L: LogStore> Node<L> {
         Ok(())
     }
 
-    /// Returns whether `term` began with a transfer such as a restart or a demotion causes. Only the
-    /// former leader knows if a fault was the cause.
-    fn is_orderly_transfer(&self, term: u64) -> bool {
-        self.transferred_term == Some(term)
-            && self
-                .last_fault_transfer
-                .is_none_or(|(faulty_term, _)| faulty_term + 1 != term)
+    /// Returns whether the start of `term` counts as a recent election. A transfer counts only on the
+    /// former leader. One that is stopped or demoted takes that count with it; a faulty one keeps it.
+    fn counts_as_election(&self, term: u64) -> bool {
+        self.transferred_term != Some(term) || self.led_term == term.checked_sub(1)
     }
 
     /// Fails the transactions in flight, then accepts proposals again in the same raft term.

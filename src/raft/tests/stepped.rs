@@ -833,19 +833,15 @@ fn leader_with_a_corrupt_store_transfers_leadership() {
 
 /// Doctor warns of frequent elections, which planned restarts must not cause.
 #[test]
-fn transfer_counts_as_an_election_only_on_a_faulty_leader() {
+fn transfer_counts_as_an_election_only_on_the_former_leader() {
     let (election, transfer): (&[u8], &[u8]) = (b"", raft::CAMPAIGN_TRANSFER);
-    for (context, corruption, count) in [
-        (transfer, None, 0),
-        (election, None, 1),
-        (transfer, Some("bad block"), 1),
+    // The leader has itself taken over by a transfer, which it has not counted.
+    for (mut member, context, count) in [
+        (Member::follower(), transfer, 0),
+        (Member::follower(), election, 1),
+        (Member::leader(3), transfer, 1),
     ] {
-        // This member has itself become the leader by a transfer.
-        let mut member = Member::leader_with(3, |config| {
-            config.corruption = Arc::new(move || corruption.map(String::from));
-        });
-        member.run(POLL);
-
+        let was_leader = member.is_leader();
         member.deliver(Message {
             context: context.into(),
             ..message(MsgRequestVote, 2, TERM + 1)
@@ -853,7 +849,7 @@ fn transfer_counts_as_an_election_only_on_a_faulty_leader() {
         member.deliver(message(MsgHeartbeat, 2, TERM + 1));
         member.run(SECOND);
         let elections = member.handle.status().recent_elections;
-        assert_eq!(elections, count, "{context:?}, {corruption:?}");
+        assert_eq!(elections, count, "{context:?}, leader: {was_leader}");
     }
 }
 

@@ -17,8 +17,8 @@ pub(super) enum Kind {
     /// Warning. A manager cannot reach another one that is running.
     #[strum(serialize = "manager_unreachable")]
     LinkBroken,
-    /// Warning. Within 15 minutes there were at least two more elections than there are managers. The
-    /// handover of a leader that is stopped or demoted does not count.
+    /// Warning. Within 15 minutes there were at least two more elections than there are managers. A
+    /// handover counts only for the former leader, and not at all if that is stopped or demoted.
     FrequentElections,
     /// Critical. A forced recovery or a restore has split the managers into two groups.
     SplitBrain,
