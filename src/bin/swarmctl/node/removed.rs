@@ -23,7 +23,6 @@ use swarm_manager::api::findings::format_remedies;
 use swarm_manager::api::naming::{describe_volumes, node_display_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
-use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, eprint_text, print_line, print_rows, sanitize};
@@ -221,9 +220,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     if old_node.status().state() == node_status::State::Ready {
         bail!("node {} is not down and can't be removed", old_node.id);
     }
-    // A pair whose Engine is down may still vote. Only a manager that is lost too is demoted below.
-    let is_manager = old_spec.desired_role() == NodeRole::Manager;
-    if is_manager && old_node.manager_status().reachability() != Reachability::Unreachable {
+    if old_spec.desired_role() == NodeRole::Manager && !pair::is_lost_manager(&old_node) {
         bail!(
             "node {} is a manager; demote it first with `swarmctl node demote --wait {}`",
             node_display_name(&old_node),
@@ -244,9 +241,11 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         .await?;
     }
 
-    // The session of a lost pair's `swarmd` may outlast that of its Engine.
-    remove(context, &[old_node.id], /* force */ is_manager).await?;
-    if is_manager {
+    // Force demotes the manager, and ignores a session of its `swarmd` that has yet to expire. Look
+    // again first, because the host may have returned while the operator was asked.
+    let is_lost_manager = pair::is_lost_manager(&resolve::node(context, &old_node.id).await?);
+    remove(context, &[old_node.id], /* force */ is_lost_manager).await?;
+    if is_lost_manager {
         note!(
             "The old node was a manager. To have as many managers as before, promote another node."
         );
