@@ -124,10 +124,9 @@ impl RestoreReport {
         let awaits_volume = self.awaited_volumes.iter().any(|volume| {
             nodes.contains_key(&volume.node_id) && all.iter().any(|it| it.writes(&volume.name))
         });
-        let awaits_node = nodes.keys().any(|id| {
-            let node = homes.nodes().get(id);
-            node.is_none_or(|node| task::is_down(node) || task::is_drained(node))
-        });
+        let awaits_node = nodes
+            .keys()
+            .any(|id| task::is_down_drained_or_removed(homes.nodes().get(id).map(|it| &**it)));
         StatefulStart {
             awaits_volume: awaits_volume || awaits_node,
             service: name.clone(),
