@@ -12,8 +12,6 @@ use strum_macros::{EnumString, IntoStaticStr};
 
 use super::ids::has_id_prefix;
 use super::naming::{lower, node_name};
-use super::types::node_status::State;
-use super::types::raft_member_status::Reachability;
 use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 
 /// Request metadata, with any value, that makes the node RPCs treat each pair as a single node
@@ -126,16 +124,8 @@ pub(crate) fn is_retired(node: &Node) -> bool {
 /// Returns whether a node is an Engine that is down only because autolock refuses it a session
 /// until the manager of its host is unlocked. The Engine has not restarted, so its containers run
 /// on, and it cannot be told to stop them.
-pub(crate) fn is_locked_out(node: &Node) -> bool {
+pub fn is_locked_out(node: &Node) -> bool {
     DownReason::of(node) == Some(DownReason::LockedOut)
-}
-
-/// Returns whether nothing shows that a manager's host, in its merged view, still votes or runs
-/// containers.
-pub fn is_lost_manager(host: &Node) -> bool {
-    host.manager_status().reachability() == Reachability::Unreachable
-        && host.status().state() == State::Down
-        && !is_locked_out(host)
 }
 
 /// Returns whether `reference` is the hostname, the name or an ID prefix of a host. The host of a
@@ -310,25 +300,6 @@ fn entry(key: &str, val: &str) -> IndexEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn manager_is_lost_only_if_it_neither_votes_nor_runs_containers() {
-        let locked = DownReason::LockedOut.encode();
-        for (reachability, state, message, is_lost) in [
-            (Reachability::Unreachable, State::Down, "", true),
-            (Reachability::Unreachable, State::Down, locked, false),
-            (Reachability::Unreachable, State::Unknown, "", false),
-            (Reachability::Unreachable, State::Disconnected, "", false),
-            (Reachability::Reachable, State::Down, "", false),
-            (Reachability::Unknown, State::Down, "", false),
-        ] {
-            let mut host = Node::default();
-            host.manager_status.get_or_insert_default().reachability = reachability as i32;
-            let status = host.status.get_or_insert_default();
-            (status.state, status.message) = (state as i32, message.to_owned());
-            assert_eq!(is_lost_manager(&host), is_lost, "{host:?}");
-        }
-    }
 
     #[test]
     fn reasons_keep_the_form_that_earlier_versions_have_stored() {

@@ -1,8 +1,11 @@
 //! The records of local volumes, as `swarmctl` shows and changes them.
 
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use crate::harness::members::{start_joiner, start_managers, wait_converged};
+use crate::harness::process::Process;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_contains, failure_stderr, output_text, wait_for};
 
@@ -154,6 +157,44 @@ fn doctors_replacement_of_a_dead_manager_works_as_printed() {
     let running = "service ps db --filter desired-state=running --format {{.Node}}";
     wait_output(manager, running, "new");
     assert_eq!(ctl(manager, "node ls --quiet --filter name=old"), "");
+}
+
+#[test]
+fn node_that_returns_during_the_question_keeps_its_homes() {
+    let manager = &start_managers(1)[0];
+    ctl(manager, "cluster update --dispatcher-heartbeat 1s");
+    let mut old = start_joiner(manager, "worker", &["--executor=sim", "--hostname=old"]);
+    let create = "service create -d --name db --mount source=data,target=/d db:1";
+    ctl(manager, create);
+    wait_output(manager, "volume ls", "data db 1 old current");
+    let _new = start_joiner(manager, "worker", &["--executor=sim", "--hostname=new"]);
+    let status = "node ls --filter name=old --format {{.Status}}";
+    old.kill();
+    wait_output(manager, status, "Down");
+
+    // `script` gives the command a terminal, at which it asks.
+    let command = format!("{} node replace old new", env!("CARGO_BIN_EXE_swarmctl"));
+    let mut replace = Process::spawn(
+        Command::new("script")
+            .args(["-qec", &command, "/dev/null"])
+            .env("SWARM_SOCKET", manager.socket())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped()),
+    );
+    let mut screen = BufReader::new(replace.0.stdout.take().unwrap());
+    let mut question = Vec::new();
+    screen.read_until(b'?', &mut question).unwrap();
+    assert_contains(&String::from_utf8(question).unwrap(), "have that data?");
+
+    old.remove_join_flags();
+    old.start_and_wait_ready();
+    wait_output(manager, status, "Ready");
+    writeln!(replace.0.stdin.as_ref().unwrap(), "y").unwrap();
+    let mut answer = String::new();
+    screen.read_to_string(&mut answer).unwrap();
+
+    assert_contains(&answer, "it is not down");
+    wait_output(manager, "volume ls", "data db 1 old current");
 }
 
 /// Drains the node `old`, which runs `db` and `backup`, the reader of its volume.

@@ -23,6 +23,7 @@ use swarm_manager::api::findings::format_remedies;
 use swarm_manager::api::naming::{describe_volumes, node_display_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::time;
+use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::{Node, NodeRole, RemoveNodeRequest, node_status};
 use swarm_manager::cells;
 use swarm_manager::cli::output::{Format, Row, eprint_text, print_line, print_rows, sanitize};
@@ -199,6 +200,7 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     holders.remove(&new_node.id);
     match Vec::from_iter(holders).as_slice() {
         [id] if existing.iter().all(|node| node.id != *id) => {
+            confirm_data(context, id, &new_node).await?;
             transfer_volumes(context, id, &new_node).await?;
             print_line(&new_node.id)?;
             return require_data(context, &new_node.id).await;
@@ -216,17 +218,13 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         bail!("cannot replace node {} with itself", old_node.id);
     }
     let old_node = wait_for_new_pair(context, old_node, &new_node).await?;
+    ensure_gone(&old_node)?;
+    confirm_data(context, &old_node.id, &new_node).await?;
+
+    // The host may have returned while the operator was asked.
+    let old_node = resolve::node(context, &old_node.id).await?;
+    ensure_gone(&old_node)?;
     let old_spec = old_node.spec.clone().unwrap_or_default();
-    if old_node.status().state() == node_status::State::Ready {
-        bail!("node {} is not down and can't be removed", old_node.id);
-    }
-    if old_spec.desired_role() == NodeRole::Manager && !pair::is_lost_manager(&old_node) {
-        bail!(
-            "node {} is a manager; demote it first with `swarmctl node demote --wait {}`",
-            node_display_name(&old_node),
-            old_node.id
-        );
-    }
 
     // Remove the old node last, so that an interrupted command can be repeated.
     transfer_volumes(context, &old_node.id, &new_node).await?;
@@ -241,16 +239,40 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
         .await?;
     }
 
-    // Force demotes the manager, and ignores a session of its `swarmd` that has yet to expire. Look
-    // again first, because the host may have returned while the operator was asked.
-    let is_lost_manager = pair::is_lost_manager(&resolve::node(context, &old_node.id).await?);
-    remove(context, &[old_node.id], /* force */ is_lost_manager).await?;
-    if is_lost_manager {
+    // Force demotes the manager, and ignores a session of its `swarmd` that has yet to expire.
+    let is_manager = old_node.manager_status.is_some();
+    remove(context, &[old_node.id], /* force */ is_manager).await?;
+    if is_manager {
         note!(
             "The old node was a manager. To have as many managers as before, promote another node."
         );
     }
     require_data(context, &new_node.id).await
+}
+
+/// Fails if the old node may still vote, or write to its volumes.
+fn ensure_gone(node: &Node) -> anyhow::Result<()> {
+    use node_status::State::{Down, Ready};
+
+    let (name, state) = (node_display_name(node), node.status().state());
+    let is_manager = node.spec().desired_role() == NodeRole::Manager;
+    ensure!(
+        !pair::is_locked_out(node),
+        "cannot replace node {name}: its manager is locked or stopped, and its containers still \
+         run; unlock it, or turn its host off and try again in two minutes"
+    );
+    ensure!(
+        state == Down || (state != Ready && !is_manager),
+        "cannot replace node {name}: it is not down; turn its host off, and try again once \
+         `swarmctl node ls` shows it as down"
+    );
+    ensure!(
+        !is_manager || node.manager_status().reachability() == Reachability::Unreachable,
+        "cannot replace node {name}: it is still a manager; demote it first with `swarmctl node \
+         demote --wait {}`",
+        node.id
+    );
+    Ok(())
 }
 
 /// Fails if a manager's host lacks the data of its homes, and a service mounts them. That includes the
@@ -299,11 +321,10 @@ async fn wait_for_new_pair(
     Ok(old_node)
 }
 
-/// Gives a node the homes of another.
-async fn transfer_volumes(context: &mut Context, from: &str, to: &Node) -> anyhow::Result<()> {
+/// Asks an operator at a terminal whether a worker has the data of the old node. The managers cannot look
+/// at a worker.
+async fn confirm_data(context: &mut Context, from: &str, to: &Node) -> anyhow::Result<()> {
     let homes = crate::volume::homes_on(context, from).await?;
-
-    // The managers cannot look at a worker, so there the operator's word counts.
     if !homes.is_empty() && !pair::is_host_of_manager(to) && std::io::stdin().is_terminal() {
         let name = node_display_name(to);
         note!("Node {name} must have the data of each replica that you still need:");
@@ -315,7 +336,11 @@ async fn transfer_volumes(context: &mut Context, from: &str, to: &Node) -> anyho
             "nothing was changed; copy the data first"
         );
     }
+    Ok(())
+}
 
+/// Gives a node the homes of another.
+async fn transfer_volumes(context: &mut Context, from: &str, to: &Node) -> anyhow::Result<()> {
     let request = TransferVolumesRequest {
         from_node_id: from.to_owned(),
         to_node_id: to.id.clone(),
@@ -350,6 +375,39 @@ pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_is_gone_only_if_it_neither_votes_nor_runs_containers() {
+        use NodeRole::{Manager, Worker};
+        use Reachability::{Reachable, Unreachable};
+        use node_status::State::{Disconnected, Down, Ready, Unknown};
+
+        const LOCKED: &str =
+            "its manager is locked or stopped, and its containers are still running";
+        for (role, reachability, state, message, remedy) in [
+            (Manager, Unreachable, Down, "", None),
+            (Manager, Unreachable, Down, LOCKED, Some("unlock it")),
+            (Manager, Unreachable, Unknown, "", Some("shows it as down")),
+            (Manager, Unreachable, Disconnected, "", Some("as down")),
+            (Manager, Reachable, Down, "", Some("demote it")),
+            (Manager, Reachability::Unknown, Down, "", Some("demote it")),
+            (Worker, Reachability::Unknown, Down, "", None),
+            (Worker, Reachability::Unknown, Down, LOCKED, Some("unlock")),
+            (Worker, Reachability::Unknown, Ready, "", Some("as down")),
+        ] {
+            let mut node = Node::default();
+            node.spec.get_or_insert_default().desired_role = role as i32;
+            node.manager_status.get_or_insert_default().reachability = reachability as i32;
+            let status = node.status.get_or_insert_default();
+            (status.state, status.message) = (state as i32, message.to_owned());
+
+            match (ensure_gone(&node), remedy) {
+                (Ok(()), None) => {}
+                (Err(error), Some(remedy)) if error.to_string().contains(remedy) => {}
+                (result, _) => panic!("{result:?} for {node:?}"),
+            }
+        }
+    }
 
     #[test]
     fn removed_node_is_found_by_id_or_unique_name() {
