@@ -263,13 +263,13 @@ fn ensure_gone(node: &Node) -> anyhow::Result<()> {
     );
     ensure!(
         state == Down || (state != Ready && !is_manager),
-        "cannot replace node {name}: it is not down; turn its host off, and try again once \
-         `swarmctl node ls` shows it as down"
+        "cannot replace node {name}: it is not down; unless its host has joined again as the new \
+         node, turn it off, and try again once `swarmctl node ls` shows it as down"
     );
     ensure!(
         !is_manager || node.manager_status().reachability() == Reachability::Unreachable,
-        "cannot replace node {name}: it is still a manager; demote it first with `swarmctl node \
-         demote --wait {}`",
+        "cannot replace node {name}: it is still a manager; demote it with `swarmctl node demote \
+         --wait {}`, turn its host off, and try again in a minute",
         node.id
     );
     Ok(())
