@@ -22,6 +22,9 @@ use crate::services::monitor::{Problem, diagnose_store, page_detail};
 /// Time that the operator gives the tasks of a service to stop.
 const SCALE_DOWN_TIME: Duration = Duration::from_secs(60);
 
+/// Time for which the guides let a drained host be down before it counts as lost.
+const REBOOT_TIME: Duration = Duration::from_secs(15 * 60);
+
 /// Returns doctor's findings about a service.
 pub(super) fn consult(sim: &Simulation, service: &str) -> Vec<Problem> {
     let store = &sim.managers.store;
@@ -82,6 +85,13 @@ pub(super) async fn follow(sim: &Simulation, problem: &Problem) -> Result<String
         [.., last @ Remedy::ReleaseVolumes { node, .. }] if is_destroyed(sim, &node.id) => last,
         [_, removal @ Remedy::RemoveNode { node }, ..] if is_destroyed(sim, &node.id) => removal,
         [_, drain @ Remedy::GiveUpTasks { node }] if is_destroyed(sim, &node.id) => drain,
+        // Doctor does not offer to give up the data of a host that may only be rebooting.
+        [Remedy::StartNode { node }, ..]
+            if is_destroyed(sim, &node.id) && is_drained(sim, &node.id) =>
+        {
+            sim.wait(REBOOT_TIME).await;
+            return Ok(format!("wait for drained node {}\n", node.id));
+        }
         [first, ..] => first,
     };
     sim.log(remedy);
@@ -110,6 +120,12 @@ async fn run_at_scale_zero(sim: &Simulation, name: &str, remedy: &Remedy) -> Res
 
 fn is_destroyed(sim: &Simulation, node_id: &str) -> bool {
     sim.model.lock().host(node_id).power == Power::Destroyed
+}
+
+fn is_drained(sim: &Simulation, node_id: &str) -> bool {
+    let model = sim.model.lock();
+    let node = model.oracle.facts.nodes.get(node_id);
+    node.is_some_and(|node| node.spec().availability() == Availability::Drain)
 }
 
 async fn run(sim: &Simulation, remedy: &Remedy) -> Result<()> {
